@@ -8,7 +8,7 @@ from msgspec import Struct
 from dep2p.calls.receipts import needed_of
 from dep2p.node.delivery.log.record_entry import sent_to_marks
 from dep2p.node.pubsub.logged import MARKS_MAX
-from dep2p.protocols.delivery.lanes import is_of_subscribers
+from dep2p.protocols.delivery.lanes import PRECAUTION_LANE, is_of_subscribers
 from dep2p.protocols.delivery.readers.rows import ReaderRow
 from dep2p.topic_types import WaitFor
 from dep2p.types import PeerId
@@ -88,7 +88,7 @@ class Audience(Struct, frozen=True, kw_only=True, dict=True):
         return list({peer: None for some in self.groups.values() for peer in some})
 
     @cached_property
-    def unawaited(self) -> frozenset[PeerId]:
+    def _unawaited(self) -> frozenset[PeerId]:
         """The readers that do not slow the publisher down, as long as the log has room."""
         if self.is_from_client:
             return self.plain
@@ -127,9 +127,26 @@ class Audience(Struct, frozen=True, kw_only=True, dict=True):
         """The members that must ignore the gossiped copy: all that get one from the outbox."""
         return list(dict.fromkeys([*self.workers, *self.readers]))[:MARKS_MAX]
 
-    def is_ordinary_subscriber(self, peer: PeerId, lane: int) -> bool:
-        """Whether a copy in this lane is for a subscriber that is neither a capture nor a critical peer."""
-        return peer in self.plain and is_of_subscribers(lane)
+    @property
+    def has_pooled_copies(self) -> bool:
+        """Whether one copy may be kept here for a whole pool of offline readers."""
+        return bool(self.vanished or self.sharing)
+
+    def running_receivers(self, own: PeerId) -> tuple[PeerId, ...]:
+        """Return the other members that a publish's result names: the ``present`` subscribers, and the workers."""
+        return (*self.present, *[each for each in self.workers if each != own and each not in self.present])
+
+    def is_dispensable(self, peer: PeerId, lane: int) -> bool:
+        """Whether a copy in this lane is a spare one, or for a subscriber that is no capture and no critical peer."""
+        return lane == PRECAUTION_LANE or (peer in self.plain and is_of_subscribers(lane))
+
+    def paces_publisher(self, peer: PeerId, lane: int) -> bool:
+        """Whether the publisher waits while this lane is full."""
+        # Pacing by a stopped service would stall its publishers for a whole deploy.
+        if lane == PRECAUTION_LANE or peer in self.restarting:
+            return False
+        # An MQTT client does not wait for ordinary subscribers, nor a program for those whose receipts it ignores.
+        return not (peer in self._unawaited and is_of_subscribers(lane))
 
     def can_do_without(self, peer: PeerId, is_up: Callable[[PeerId], bool]) -> bool:
         """Whether the publish can succeed without this reader.

@@ -1,4 +1,4 @@
-"""Turns a message's audience into its copies: for each, its lane, its role, and how it differs from the message."""
+"""Turns a message's audience into its copies, and into counts for the offline readers that get no copy of their own."""
 
 from collections.abc import Mapping, Sequence
 from enum import Enum, auto
@@ -85,3 +85,20 @@ def _changes_for_reader(audience: Audience, lane: PeerSender) -> Mapping[str, ob
     if lane.lane in PASSING_LANES or (audience.awaits_capture and lane.peer not in audience.capturing):
         return _NO_CAPTURES  # a capture there would store this copy ahead of earlier messages
     return _ONLY_CAPTURES if lane.peer in audience.inheriting else _AS_IT_IS
+
+
+def count_for_offline_readers(
+    parts: PublisherParts, audience: Audience, drafts: Sequence[TopicDraft], size_bytes: int, ttl_s: float
+) -> None:
+    """Count a batch for the readers that get no copy of their own, so that they can be told of a gap."""
+    if not (audience.lapsed or audience.vanished or audience.tallied or audience.seemingly_lapsed):
+        return
+    topics = [each.topic for each in drafts]
+    if audience.lapsed:  # offline for too long
+        parts.log.context.gaps.add_skipped(audience.lapsed, topics)
+    if audience.vanished:  # on members without a lasting identity, which may never return
+        parts.vanished.absences.count(audience.vanished, topics)
+    if audience.tallied:  # a crowd of offline subscribers, of which those that are ``sharing`` have one copy
+        parts.absent.count(audience.tallied, topics, size_bytes if audience.sharing else 0, ttl_s)
+    if audience.seemingly_lapsed:  # this node is cut off, and cannot see whether they are back
+        parts.log.context.gaps.add_lapsed(audience.seemingly_lapsed, topics)

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from functools import partial
+from itertools import chain
 
 from dep2p.calls.receipts import needed_of
 from dep2p.node.delivery.accepting.audience import Audience
@@ -12,6 +13,20 @@ from dep2p.protocols.delivery.lanes import UNASKED_LANE
 
 
 def publisher_receipts(
+    parts: PublisherParts, audience: Audience, copies: Sequence[MessageCopy], receipts: Sequence[Receipt], items: int
+) -> list[list[Receipt]]:
+    """Choose for each of ``items`` messages. ``receipts`` has one for each of its ``copies``, message by message."""
+    count = len(copies)
+    if count == 1 and audience.readers and audience.counted == audience.readers:  # the publisher gets every receipt
+        chosen = [[each] for each in receipts]
+    else:
+        chosen = [_of_message(parts, audience, copies, receipts[at * count : (at + 1) * count]) for at in range(items)]
+    for receipt in chain.from_iterable(chosen) if audience.restarting else ():
+        receipt.awaits_restart = receipt.peer in audience.restarting
+    return chosen
+
+
+def _of_message(
     parts: PublisherParts, audience: Audience, copies: Sequence[MessageCopy], of_copies: Sequence[Receipt]
 ) -> list[Receipt]:
     """Return the receipts that decide one message's result. ``of_copies`` has the receipt of each of ``copies``."""

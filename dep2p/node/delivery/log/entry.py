@@ -73,7 +73,7 @@ class LogEntry(ABC):
         """Whether the lane's copy is `FOR_SLEEPER`."""
         return False
 
-    def is_awaited(self, lane: PeerSender) -> bool:
+    def paces_publisher(self, lane: PeerSender) -> bool:
         """Whether this reader exerts backpressure, so that the caller waits while the lane is full."""
         return True
 
