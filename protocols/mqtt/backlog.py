@@ -3,7 +3,7 @@
 import heapq
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 import msgspec
 from msgspec import Struct
@@ -63,25 +63,39 @@ class SharedPayload(Struct, eq=False):
     """Whose share of the memory it uses."""
 
 
+class BacklogEvents(Protocol):
+    """What sessions and their backlogs tell the broker's shell. No method blocks."""
+
+    def on_dropped(self, client_id: str, message_id: bytes, topic: bytes, reason: str) -> None:
+        """A client will not get a message."""
+
+    def on_job_taken(self, job: MqttMessage, message_id: bytes) -> None:
+        """A job falls to this site. ``message_id`` is that of its pub/sub message."""
+
+    def on_job_dropped(self, entry: BacklogEntry, reason: str) -> None:
+        """No worker will get a job."""
+
+    def on_left_behind(self, client_id: str, count: int) -> None:
+        """A session ends with messages that are lost."""
+
+    def on_unread(self, key: str) -> None:
+        """A session needs the next page of its backlog from the disk."""
+
+
 class BrokerSpace:
     """The memory and the store that all backlogs share."""
 
-    def __init__(self, backlog_bytes_max: int, bytes_max: int, counts: Counter[str]) -> None:
+    def __init__(
+        self, backlog_bytes_max: int, bytes_max: int, counts: Counter[str], prefix: SitePrefix, events: BacklogEvents
+    ) -> None:
         self.journal: BrokerJournal = BrokerJournal()
         self.counts = counts
-        self.prefix: SitePrefix = SitePrefix()
-        self.on_dropped: Callable[[str, bytes, bytes, str], None] = lambda _client_id, _id, _topic, _reason: None
-        self.on_job_taken: Callable[[MqttMessage, bytes], None] = lambda _job, _id: None
-        """Called with a job that falls to this site, and the id of its pub/sub message."""
-        self.on_job_dropped: Callable[[BacklogEntry, str], None] = lambda _entry, _reason: None
-        self.on_left_behind: Callable[[str, int], None] = lambda _client_id, _count: None
-        """Called when a session ends with messages that are lost."""
+        self.prefix = prefix
+        self.events = events
         self.traced_id = b""
         """While a trace is on, the id of the pub/sub message that is being passed on."""
         self.on_room: Callable[[str, float], None] = lambda _share, _now: None
         """Called with a shared subscription and the time, when one of its workers may have room again."""
-        self.on_unread: Callable[[str], None] = lambda _key: None
-        """Asks for the next page of a session's backlog."""
         self.backlog_bytes_max = backlog_bytes_max
         self.free_bytes: int = bytes_max
         self.unrecorded_drops: Counter[str] = Counter()

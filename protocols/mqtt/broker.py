@@ -13,7 +13,7 @@ from dep2p.protocols.fairness.shares import SHARE_OF_FREE
 from dep2p.protocols.mqtt.acl import AclRights
 from dep2p.protocols.mqtt.backlog import BacklogEntry, BrokerSpace, stored_entry
 from dep2p.protocols.mqtt.dispatch import MqttDispatch, will_message
-from dep2p.protocols.mqtt.failover import Failover
+from dep2p.protocols.mqtt.failover import Failover, FailoverRules
 from dep2p.protocols.mqtt.federation import Federation, counted_from, random_id
 from dep2p.protocols.mqtt.namesakes import Namesakes
 from dep2p.protocols.mqtt.outlet import Outlet
@@ -70,19 +70,19 @@ def _may_subscribe(rights: RightSet, parsed: TopicFilter) -> bool:
 class MqttBroker:
     """The broker of one realm on one daemon. Times are Unix seconds."""
 
-    def __init__(self, dispatch: MqttDispatch, limits: MqttLimits, rng: Rng) -> None:
+    def __init__(
+        self, dispatch: MqttDispatch, limits: MqttLimits, rights_of: LoginRights, failover: FailoverRules, rng: Rng
+    ) -> None:
         self.dispatch = dispatch
         self.limits = limits
         self.space: BrokerSpace = dispatch.space
         self.sessions: dict[str, MqttSession] = {}
         self.aside: SetAside = SetAside(self.space)
-        self.failover: Failover = Failover(dispatch, self.sessions, self._end_moved)
+        self.failover: Failover = Failover(dispatch, self.sessions, self._end_moved, failover)
         self.federation: Federation = Federation(dispatch, self.failover, rng)
         self.needs_new_cover: bool = False
         """Whether the node may follow more names than the clients need."""
-        self.rights_of: LoginRights = lambda _token, _client_id="", _owns_id=True: ALL_RIGHTS
-        self.on_withheld: Callable[[MqttSession, Will], None] = lambda _session, _will: None
-        """Called with each retained will that `withhold_will` removes."""
+        self.rights_of = rights_of
         self.namesakes: Namesakes = Namesakes(lambda login: self.rights_of(login) is not None)
         self.sys_values: dict[str, MqttMessage] = {}
         """The broker's own retained messages, by native name."""
@@ -355,7 +355,7 @@ class MqttBroker:
         unread, expired = session.count_unconfirmed(now, only_jobs=only_jobs)
         self.space.counts["messages_expired"] += expired
         if unread:
-            self.space.on_left_behind(session.client_id, unread)
+            self.space.events.on_left_behind(session.client_id, unread)
         session.discard()
         self.namesakes.remove(session)
         self.refresh_rights(self.namesakes.of(session.client_id))
@@ -395,7 +395,7 @@ class MqttBroker:
         will = self.take_will(session)
         if will is not None and will.message.retain:
             self._withheld[self._table.route(will.message.topic).name] = hash(will.message.payload)
-            self.on_withheld(session, will)
+            self.dispatch.events.on_withheld(session, will)
 
     def has_withheld_will(self, name: str, payload: bytes) -> bool:
         """Whether such a will is true, since its client is gone, although this site has not published it."""

@@ -5,11 +5,11 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
-from dep2p.protocols.mqtt.backlog import SHARED_BYTES_MIN, BacklogEntry, BrokerSpace, SharedPayload
+from dep2p.protocols.mqtt.backlog import SHARED_BYTES_MIN, BacklogEntry, BacklogEvents, BrokerSpace, SharedPayload
 from dep2p.protocols.mqtt.job_ids import TakenJobs
 from dep2p.protocols.mqtt.local_values import LocalValues
 from dep2p.protocols.mqtt.packets import MqttMessage, Will
-from dep2p.protocols.mqtt.routing import PatternIndex, RoutingTable, SharedGroup, TopicRoute
+from dep2p.protocols.mqtt.routing import PatternIndex, Reader, RoutingTable, SharedGroup, TopicRoute
 from dep2p.protocols.mqtt.session import MqttSession, message_bytes
 from dep2p.protocols.mqtt.site import MqttSite
 from dep2p.protocols.mqtt.waiting_jobs import WaitingJobs
@@ -31,6 +31,14 @@ class BrokerRealm(Protocol):
 
     def seals(self, name: str) -> bool:
         """Whether this node has a rule that seals a topic."""
+        ...
+
+    def is_confined(self, name: str) -> bool:
+        """Whether the operator keeps a name, or all names of a pattern, within the site."""
+        ...
+
+    def wants_copies(self, client_id: str) -> bool:
+        """Whether a client gets a copy for each identifier. Node-RED needs that, and HiveMQ's client must not."""
         ...
 
     def follow(self, names: Sequence[str], rights: RightSet, *, is_shared: bool) -> None:
@@ -65,6 +73,28 @@ class BrokerRealm(Protocol):
         ...
 
 
+class BrokerEvents(BacklogEvents, Protocol):
+    """What the broker tells its shell. No method blocks."""
+
+    def on_reader(self, name: str, reader: Reader, is_added: bool) -> None:
+        """A client, a shared subscription or a site begins or ceases to read a native name or pattern."""
+
+    def on_own_value(self, name: str) -> None:
+        """A retained message for the realm starts at this site."""
+
+    def on_site_value(self, route: TopicRoute, message: MqttMessage, site: PeerId) -> None:
+        """The local clients have got a retained will or message from another site's updates."""
+
+    def on_withheld(self, session: MqttSession, will: Will) -> None:
+        """`MqttBroker.withhold_will` has removed a retained will."""
+
+    def on_moved(self, session: MqttSession, at_s: float) -> None:
+        """A session is about to end, because its client has connected to another site at this time."""
+
+    def on_connected_elsewhere(self, client_id: str) -> None:
+        """One of the `FailoverRules.peers` has reported a client id, whatever its login."""
+
+
 def will_message(will: Will, now: float) -> MqttMessage:
     """Return the message of a will that is published now."""
     return will.message if will.expiry_s is None else replace(will.message, expires_at_s=now + will.expiry_s)
@@ -73,14 +103,17 @@ def will_message(will: Will, now: float) -> MqttMessage:
 class MqttDispatch:
     """Messages of QoS 0 reach other sites by pub/sub. The shell appends all others to the log."""
 
-    def __init__(self, space: BrokerSpace, realm: BrokerRealm, patterns: PatternIndex) -> None:
+    def __init__(self, space: BrokerSpace, realm: BrokerRealm, events: BrokerEvents, patterns: PatternIndex) -> None:
         self.space = space
         self.realm = realm
+        self.events = events
         self.table: RoutingTable = RoutingTable(
-            patterns, lambda peer, name: realm.allows(peer, RightKind.SUBSCRIBE, name)
+            patterns,
+            lambda peer, name: realm.allows(peer, RightKind.SUBSCRIBE, name),
+            realm.is_confined,
+            realm.wants_copies,
+            events.on_reader,
         )
-        self.on_retained: Callable[[str], None] = lambda _name: None
-        """Called with the topic of each retained message that starts at this site."""
         self.on_room_changed: Callable[[], None] = lambda: None
         """Called when `SharedGroup.is_full` changes."""
         self.local_values: LocalValues = LocalValues(space)
@@ -110,7 +143,7 @@ class MqttDispatch:
         if message.retain and self.table.is_confined(route.name):
             self.local_values.put(route.name, message)
         elif message.retain:
-            self.on_retained(route.name)
+            self.events.on_own_value(route.name)
         updated = self.updated_sites(route) if route.sites and (message.qos or message.will_id) else ()
         for site in updated:
             site.deliver(BacklogEntry(message, message.qos))

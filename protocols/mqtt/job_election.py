@@ -94,7 +94,7 @@ class JobElection:
         if is_replay or not (is_served or self._is_known(text, job.job_id)):
             self.copies.remember(text, job.job_id, JobState.DONE)
             self._taken.add(job.job_id)
-            self._space.on_job_taken(job, message_id)
+            self._space.events.on_job_taken(job, message_id)
             self._jobs.add(text, job, is_owed=True)
             self._dispatch.hand_out(text, now)
 
@@ -118,7 +118,7 @@ class JobElection:
         self._take(copy, now, is_owed=True)  # its publisher has a receipt already
 
     def _take(self, copy: JobCopy, now: float, *, is_owed: bool = False) -> None:
-        self._space.on_job_taken(copy.message, copy.message_id)
+        self._space.events.on_job_taken(copy.message, copy.message_id)
         self.copies.drop(copy.message.job_id)
         self.copies.remember(copy.share, copy.message.job_id, JobState.DONE)
         if (group := self._table.groups.get(copy.share)) is None or (

@@ -43,7 +43,7 @@ class WaitingJobs:
             backlog.drop_expired(now, report=partial(self._report, backlog, "expired"))
 
     def _report(self, backlog: MqttBacklog, reason: str, seq: int) -> None:
-        self._space.on_job_dropped(backlog.entries[seq], reason)
+        self._space.events.on_job_dropped(backlog.entries[seq], reason)
 
     def expect_workers(self, shares: Iterable[str], now: float) -> None:
         """Keep jobs for a while without a worker, because a daemon's stop or crash has ended their sessions."""
@@ -62,7 +62,7 @@ class WaitingJobs:
         for text in [each for each in self.backlogs if each not in subscribed and not self.is_expected(each, now)]:
             self._space.lose("messages_dropped_session_expired", len(self.backlogs[text].entries))
             for entry in self.backlogs[text].entries.values():
-                self._space.on_job_dropped(entry, "session ended")
+                self._space.events.on_job_dropped(entry, "session ended")
             self._kept_until_s.pop(text, None)
             self.backlogs.pop(text).discard()
             self._space.journal.put(JOBS_KEY + text, None)

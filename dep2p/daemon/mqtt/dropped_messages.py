@@ -38,9 +38,8 @@ class DroppedMessages:
         self._writes = TokenBucket(1 / 60, burst=20)
         self._lines = TokenBucket(1, burst=1_000)
         self._recording = trio.Lock()
-        space.on_left_behind = self._name_client
 
-    def _name_client(self, client_id: str, count: int) -> None:
+    def name_client(self, client_id: str, count: int) -> None:
         """The losses add up by cause, so only the log says who lacks the messages."""
         if not self._lines.take(trio.current_time()):
             _logger.warning("the session of the MQTT client %r has ended; messages lost: %d", client_id, count)

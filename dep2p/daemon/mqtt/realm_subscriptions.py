@@ -60,11 +60,14 @@ class RealmSubscriptions:
         programs: ProgramFilters,
         origin: object,
         take: Callable[[list[TopicMessage]], None],
+        on_change: Callable[[], None],
     ) -> None:
+        """``on_change`` is called when `names` or `interest` may have changed."""
         self._pubsub = pubsub
         self._rights = rights
         self._origin = origin
         self._take = take
+        self._on_change = on_change
         self._programs = programs
         programs.on_opened = self.review_others
         self._widened: set[str] = set()
@@ -78,7 +81,6 @@ class RealmSubscriptions:
         self._interest: SiteInterest | None = None
         self._sinks: dict[str, _Sink] = {}
         self._first_match = lru_cache(maxsize=4_096)(self._find_first_match)
-        self.on_change: Callable[[], None] = lambda: None
 
     @property
     def subscriptions(self) -> Mapping[str, Subscription]:
@@ -120,7 +122,7 @@ class RealmSubscriptions:
 
     def _changed(self) -> None:
         self._interest = None
-        self.on_change()
+        self._on_change()
 
     def follows(self, topic: str) -> bool:
         """Whether one of the subscriptions gets a topic."""

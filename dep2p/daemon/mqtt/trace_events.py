@@ -40,9 +40,6 @@ class TracedClients:
         self._trace = trace
         self._table = table
         self._space = space
-        table.on_reader, space.on_dropped = self.changed, self.dropped
-        space.on_job_taken = self._job_taken
-        space.on_job_dropped = self._job_dropped
         self._job_messages: FIFOCache[int, bytes] = FIFOCache(_JOBS_MAX)
         """The id in pub/sub of the last jobs."""
         trace.share_of = self._share_of
@@ -109,13 +106,15 @@ class TracedClients:
         """Record a message that a client will not get."""
         self._discarded(_label(client_id), message_id, topic, reason)
 
-    def _job_taken(self, job: MqttMessage, message_id: bytes) -> None:
+    def job_taken(self, job: MqttMessage, message_id: bytes) -> None:
+        """Record a job that falls to this site."""
         if message_id and (log := self._trace.log) is not None:
             self._job_messages[job.job_id] = message_id
             name = self._table.route(job.topic).name
             ReaderTrace(log, self._trace.realm, name, MQTT_CLIENT).took_job(message_id, name)
 
-    def _job_dropped(self, entry: BacklogEntry, reason: str) -> None:
+    def job_dropped(self, entry: BacklogEntry, reason: str) -> None:
+        """Record a job that no worker will get."""
         message_id = self._job_messages.get(entry.message.job_id, b"")
         self._discarded(_share_label(entry.share), message_id, entry.message.topic, reason)
 

@@ -11,11 +11,14 @@ from dep2p.protocols.mqtt.backlog import BacklogEntry, BrokerSpace
 from dep2p.protocols.mqtt.broker import ClientAccess, MqttBroker, MqttLimits
 from dep2p.protocols.mqtt.conversation import MqttConversation
 from dep2p.protocols.mqtt.dispatch import MqttDispatch
+from dep2p.protocols.mqtt.failover import FailoverRules
 from dep2p.protocols.mqtt.journal import encode_record
 from dep2p.protocols.mqtt.outlet import Outlet
 from dep2p.protocols.mqtt.packets import MqttMessage, Will
+from dep2p.protocols.mqtt.prefix import SitePrefix
 from dep2p.protocols.mqtt.reasons import MqttError
 from dep2p.protocols.mqtt.site import ListedSite, SiteInterest, SiteUpdate
+from dep2p.protocols.rights.right_set import ALL_RIGHTS
 from tests.daemon.mqtt.world import PERSISTENT, connect_packet, packet, sized, string
 from tests.kinds.fuzz.engine import Target
 
@@ -38,16 +41,23 @@ class _OpenRealm:
     def retained(self, *_, **_options):
         return ()
 
-    is_leaf = seals
+    is_leaf = is_confined = wants_copies = seals
     has_table = allows
     follow = keep_copy = publish_soon = wake = retained
 
 
+class _NoEvents:
+    def __getattr__(self, _name):
+        return lambda *_: None
+
+
 def _converse(pieces, meanwhile=lambda _broker: None):
     """Run one connection. All memory must be free once the session has expired."""
-    space = BrokerSpace(_MEMORY_BYTES, _MEMORY_BYTES, Counter())
+    space = BrokerSpace(_MEMORY_BYTES, _MEMORY_BYTES, Counter(), SitePrefix(), _NoEvents())
     limits = MqttLimits(packet_bytes_max=1_000, sessions_max=4, session_expiry_max_s=60)
-    broker = MqttBroker(MqttDispatch(space, _OpenRealm(), PatternSet()), limits, random.Random(0))
+    dispatch = MqttDispatch(space, _OpenRealm(), space.events, PatternSet())
+    no_failover = FailoverRules((), None, lambda _login: b"", lambda _session: None)
+    broker = MqttBroker(dispatch, limits, lambda *_: ALL_RIGHTS, no_failover, random.Random(0))
     outlet = Outlet(space, "", lambda: None)
     conversation = MqttConversation(broker, outlet, lambda _client_id: ClientAccess())
     for piece in pieces:
