@@ -61,8 +61,8 @@ def hanging(monkeypatch):
 
     async def perform_unless_hung(captures, peer, request):
         if isinstance(request, ReadLog) and request.wait_s:
-            state.read_from = captures._own
-        if captures._own in state.hung:
+            state.read_from = captures.own
+        if captures.own in state.hung:
             await trio.sleep(200)
         return await perform(captures, peer, request)
 

@@ -29,7 +29,6 @@ from dep2p.errors import (
     QueueAccessError,
     QueueNotFoundError,
 )
-from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.node.history.capture.chain import Chain, ChainStore
 from dep2p.node.history.capture.live_first import LiveFirst
@@ -165,14 +164,15 @@ class Captures:
         self.clock: RealmClock = RealmClock(membership)
         self.directory: ReaderDirectory = ReaderDirectory()
         """The members' tables of readers. The realm's delivery sets it."""
-        self._chain = Chain(self.clock.now_us, outbox)
+        self.chain: Chain = Chain(self.clock.now_us, outbox)
+        """Links this node's captured publishes to their predecessors."""
         self._membership = membership
         self._messaging = messaging
         self._pubsub = pubsub
         self._store = store
         self._limits = limits
         self._realm_id = membership.realm_id
-        self._own = membership.rights.own
+        self.own: PeerId = membership.rights.own
         self._counts: Counter[str] = Counter()
         self.bringing_s: Callable[[PeerId, str], float] = lambda _peer, _pattern: 0.0
         """Returns the age of the oldest message that the outbox is bringing to a member's capture of a pattern."""
@@ -268,7 +268,7 @@ class Captures:
 
     def denied(self) -> list[DeniedCapture]:
         """Return this node's capturing queues that its certificate does not allow."""
-        rights = self._membership.rights.of(self._own)
+        rights = self._membership.rights.of(self.own)
         if rights is None:  # it is removed or expired, which has a finding of its own
             return []
         return [
@@ -290,7 +290,7 @@ class Captures:
         return [
             (queue.name, trouble)
             for queue, each in self._running.items()
-            for trouble in (*each.shadows.troubles(), *each.orders.troubles(self._own))
+            for trouble in (*each.shadows.troubles(), *each.orders.troubles(self.own))
         ]
 
     def durable_lags(self) -> "list[DurableLag]":
@@ -326,8 +326,7 @@ class Captures:
 
     def aside_conditions(self) -> list[AsideCondition]:
         """Describe the durable names that have set messages aside: those that are read here, then those of copies."""
-        own = self._own
-        of_copies = (name for each in self._running.values() for name in each.history.names.aside_conditions(own))
+        of_copies = (name for each in self._running.values() for name in each.history.names.aside_conditions(self.own))
         return [*filter(None, (reader.aside_condition() for reader in self._readers)), *of_copies]
 
     # This node's queues
@@ -377,11 +376,6 @@ class Captures:
             if queue.name == name:
                 return queue
         raise QueueNotFoundError(f"the queue {name!r} is not capturing its topics now: run `dep2p check`")
-
-    @property
-    def own(self) -> PeerId:
-        """The peer id of this node."""
-        return self._own
 
     def shadowed_channels(self, queue: "Queue") -> "ChannelHeir | None":
         """Return the object by which ``queue`` finds and continues other copies' channels; None until it is ready."""
@@ -465,12 +459,12 @@ class Captures:
         if queue.is_deleted or self._nursery is None:
             return
         history = History(engine, queue, self._counts, self._limits.message_bytes_max, file, self._pace)
-        recorder = Recorder(engine, queue, self._pubsub, self._own, self._counts, history)
+        recorder = Recorder(engine, queue, self._pubsub, self.own, self._counts, history)
         context = RepairContext(
             self, self._pubsub, self._counts, self._other_copies, engine.wall_us, lambda: self._membership.is_loaded
         )
         members = CopyMembers(
-            own=self._own,
+            own=self.own,
             has_copy=partial(self._has_copy, _capture_of(queue)),
             is_up=self._membership.is_up,
             is_administrator=lambda peer: self._owner(peer, queue).is_administrator,
@@ -552,7 +546,7 @@ class Captures:
         return [each.peer for each in sources if each.capture == capture]
 
     def _other_copies(self, capture: Capture) -> list[PeerId]:
-        return [peer for peer in self.repairing(capture) if peer != self._own]
+        return [peer for peer in self.repairing(capture) if peer != self.own]
 
     def may_have_published(self, message: RpcMessage, stored_s: float, copy: PeerId) -> bool:
         """Return whether the author has the right to publish a message, or had it when ``copy`` says it was stored."""
@@ -574,33 +568,12 @@ class Captures:
         sources = self._sources(lambda pattern: matches(pattern, topic))
         groups = [set(self.repairing(each.capture)) for each in sources if each.peer == peer]
         is_repaired = all(peer in copies and not copies.isdisjoint(holders) for copies in groups)
-        return is_repaired and peer != self._own and peer in self.without_programs(topic)
+        return is_repaired and peer != self.own and peer in self.without_programs(topic)
 
     async def never_answering(self, topic: str) -> list[PeerId]:
         """Return the members that only capture a topic, and so never answer a gather. A leaf asks its hub first."""
         await self.look_up(topic)
         return self.without_programs(topic)
-
-    def headers(
-        self, given: MessageHeaders, topic: str, patterns: Sequence[str], members: Sequence[PeerId]
-    ) -> MessageHeaders:
-        """Return the headers for this node's next captured publish, with its place in the chains: see
-        `Chain.headers`."""
-        return self._chain.headers(given, topic, patterns, members)
-
-    def published(self, message: RpcMessage, patterns: Sequence[str]) -> None:
-        """Append a message that this node has published to its chains."""
-        self._chain.published(message, patterns)
-
-    def chain_run(
-        self, given: MessageHeaders, topics: Sequence[str], first: int, pattern: str, members: Sequence[PeerId]
-    ) -> list[bytes]:
-        """Append a batch of publishes to this node's chains, and return their encoded headers: see `Chain.extend`."""
-        return self._chain.extend(given, topics, first, pattern, members)
-
-    def refused(self, message: RpcMessage, patterns: Sequence[str]) -> None:
-        """Undo `published` for a message whose commit has failed, so that no reader counts it as lost."""
-        self._chain.refused(message, patterns)
 
     def _capturing(self, topic: str) -> list[_Running]:
         return [each for queue, each in self._running.items() if matches(queue.options.capture, topic)]
@@ -690,7 +663,7 @@ class Captures:
         if note is None:
             return HandedOver()
         holder = CaptureSource(PeerId(note.member), request.capture)
-        if holder.peer != self._own and not self.is_connected(holder):
+        if holder.peer != self.own and not self.is_connected(holder):
             return HandedOver()
         passed_on = HandOver(
             capture=request.capture, topic=note.topic, durable=note.name, token=note.token, epoch=note.saved.epoch
@@ -704,7 +677,7 @@ class Captures:
         try:
             self._store.rights.require(self._realm_id, queue.name, peer, Right.ADMINISTER)
         except QueueAccessError:
-            is_administrator = peer == self._own
+            is_administrator = peer == self.own
         return PositionOwner(peer, is_administrator, self._membership.predecessors(peer))
 
     def _queue_for(self, peer: PeerId, request: CaptureRequest) -> "Queue":
@@ -712,10 +685,10 @@ class Captures:
             raise denial
         for queue in self._running:
             if _capture_of(queue) == request.capture and includes(request.capture.pattern, request.topic):
-                if peer != self._own:
+                if peer != self.own:
                     self._store.rights.require(self._realm_id, queue.name, peer, Right.CONSUME)
                 return queue
-        raise QueueNotFoundError(f"no queue of {self._own} captures {request.topic[:80]!r} now")
+        raise QueueNotFoundError(f"no queue of {self.own} captures {request.topic[:80]!r} now")
 
     # Subscriptions
 
@@ -755,7 +728,7 @@ class Captures:
         found: dict[tuple[PeerId, str, bool], None] = {}
         for own in map(_capture_of, self._running):
             if is_wanted(own.pattern):
-                found[self._own, own.pattern, own.is_last_only] = None
+                found[self.own, own.pattern, own.is_last_only] = None
         for is_last_only, kind in CAPTURE_KINDS.items():
             for pattern, peers in self._membership.announced(kind).items():
                 for peer in peers if is_wanted(pattern) else ():
@@ -808,8 +781,8 @@ class Captures:
 
     async def ask(self, source: CaptureSource, request: CaptureRequest, reply: type[S]) -> S:
         """Send a request to a capturing member. Raises Dep2pError."""
-        if source.peer == self._own:
-            own = await self._perform(self._own, request)
+        if source.peer == self.own:
+            own = await self._perform(self.own, request)
             assert isinstance(own, reply)
             return own
         usual_s = _ANSWER_S + (request.wait_s if isinstance(request, ReadLog) else 0.0)

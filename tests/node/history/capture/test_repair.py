@@ -162,7 +162,7 @@ async def test_history_of_a_removed_author_ends_at_its_removal_whatever_date_it_
             await trio.sleep(1)
             await admin.governance().remove(device.peer_id)
             await trio.sleep(3)
-            monkeypatch.setattr(device.services().captures._chain, "_now_us", lambda: 10**15)
+            monkeypatch.setattr(device.services().captures.chain, "_now_us", lambda: 10**15)
             await (await reliably(device, [b"after"], wait_for=1))[0].wait()
             network.heal()
             await trio.sleep(40)

@@ -7,13 +7,9 @@ from typing import Final
 
 from dep2p.node.history.capture.reading.copies import ReadableCopies
 from dep2p.node.history.capture.reading.progress import ReadProgress
-from dep2p.node.history.capture.sources import (
-    CaptureSource,
-)
+from dep2p.node.history.capture.sources import CaptureSource
 from dep2p.protocols.capture.bookmark import Bookmark
-from dep2p.protocols.capture.wire import (
-    Opened,
-)
+from dep2p.protocols.capture.wire import Opened
 from dep2p.topic_types import CatchUp
 
 OVERLAP_S: Final = 5.0

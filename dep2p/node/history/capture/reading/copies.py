@@ -13,23 +13,13 @@ import trio
 from msgspec import Struct
 
 from dep2p.base.seams import time
-from dep2p.errors import (
-    Dep2pError,
-)
+from dep2p.errors import Dep2pError
 from dep2p.errors.outside_text import one_line
 from dep2p.node.history.capture.chain_links import is_brought_to
-from dep2p.node.history.capture.sources import (
-    PATIENCE_S,
-    CaptureSource,
-    Sources,
-    ask_all,
-)
+from dep2p.node.history.capture.sources import PATIENCE_S, CaptureSource, Sources, ask_all
 from dep2p.node.pubsub.logged import mark_of
 from dep2p.protocols.capture.position import Position, Step
-from dep2p.protocols.capture.wire import (
-    Open,
-    Opened,
-)
+from dep2p.protocols.capture.wire import Open, Opened
 from dep2p.topic_types import CatchUp, TopicMessage
 from dep2p.types import PeerId
 

@@ -7,13 +7,8 @@ import trio
 from dep2p.base.system.clocks import asleep_s
 from dep2p.node.history.capture.reading.copies import ReadableCopies
 from dep2p.node.history.capture.reading.progress import ReadProgress
-from dep2p.node.history.capture.sources import (
-    CaptureSource,
-    ask_all,
-)
-from dep2p.protocols.capture.wire import (
-    Opened,
-)
+from dep2p.node.history.capture.sources import CaptureSource, ask_all
+from dep2p.protocols.capture.wire import Opened
 
 _UNCAPTURED: Final = "all capturing members were down: what was published meanwhile is missing, unless it was reliable"
 

@@ -5,15 +5,10 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
-from dep2p.errors import (
-    Dep2pError,
-)
+from dep2p.errors import Dep2pError
 from dep2p.node.history.capture.reading.context import ReaderContext
 from dep2p.node.history.capture.reading.copies import RETRY_S, ReadableCopies
-from dep2p.node.history.capture.sources import (
-    PATIENCE_S,
-    CaptureSource,
-)
+from dep2p.node.history.capture.sources import PATIENCE_S, CaptureSource
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.types import PeerId
 

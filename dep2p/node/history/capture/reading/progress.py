@@ -15,11 +15,7 @@ from dep2p.node.history.capture.reading.copies import RETRY_S, ReadableCopies
 from dep2p.node.history.capture.reading.durable import Durable, ReaderLoss
 from dep2p.node.history.capture.reading.subscription import HistorySubscription
 from dep2p.protocols.capture.position import OUT_OF_TURN, Position, Step, StepRun
-from dep2p.protocols.capture.wire import (
-    Opened,
-    Place,
-    decode,
-)
+from dep2p.protocols.capture.wire import Opened, Place, decode
 from dep2p.topic_types import TopicMessage
 
 _STEPS_MAX: Final = 100_000

@@ -6,25 +6,15 @@ from typing import Final
 from msgspec.structs import replace
 
 from dep2p.base.topic_patterns import has_wildcard, matcher
-from dep2p.errors import (
-    PeerNotFoundError,
-    PublishRefusedError,
-    SealedContentError,
-)
+from dep2p.errors import PeerNotFoundError, PublishRefusedError, SealedContentError
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.node.history.capture.chain_links import chain_place, exact_previous
 from dep2p.node.history.capture.envelope import authentic, message_in, sender_of, stream_of
 from dep2p.node.history.capture.reading.context import ReaderContext
 from dep2p.node.history.capture.reading.progress import ReadProgress
-from dep2p.node.history.capture.sources import (
-    CaptureSource,
-    CopyClock,
-)
+from dep2p.node.history.capture.sources import CaptureSource, CopyClock
 from dep2p.protocols.capture.position import OUT_OF_TURN, Step
-from dep2p.protocols.capture.wire import (
-    Opened,
-    Row,
-)
+from dep2p.protocols.capture.wire import Opened, Row
 from dep2p.protocols.rights.seal_mark import is_sealed
 from dep2p.topic_types import TopicMessage
 from dep2p.types import PeerId

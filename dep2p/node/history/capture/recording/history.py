@@ -108,7 +108,8 @@ class History:
         self._queue = queue
         self._log = queue.logs[queue.partition_ids[0]]
         self._counts = counts
-        self._page_bytes = min(_PAGE_BYTES, message_bytes_max * 3 // 4)
+        self.page_bytes: int = min(_PAGE_BYTES, message_bytes_max * 3 // 4)
+        """The most bytes of one reply."""
         if LOG_NOTE not in queue.notes:
             queue.set_note(LOG_NOTE, (1 + entropy.randbits(47)).to_bytes(6))
             engine.changed()
@@ -136,11 +137,6 @@ class History:
         self._is_draining = False
         self.shortfall: ShortHistory | None = None
         """Set while a size limit or a lack of disk space removes messages before their retention period ends."""
-
-    @property
-    def page_bytes(self) -> int:
-        """The most bytes of one reply."""
-        return self._page_bytes
 
     def _shown(self, after: int) -> None:
         """After a commit, cache the new messages that follow the offset ``after``, and wake the waiting requests."""
@@ -224,7 +220,7 @@ class History:
         if isinstance(request, Locate):
             return FoundSeqs([await copy.paged(copy.seq_of, key) for key in request.keys])
         if isinstance(request, FetchPositions):
-            return self.positions.export(peer, request, self._page_bytes)
+            return self.positions.export(peer, request, self.page_bytes)
         return await self._compare(request)
 
     async def _compare(self, request: Compare) -> Compared:
@@ -234,7 +230,7 @@ class History:
         for asked in request.ranges if copy.is_saved else ():  # each missing page then repeats only one range
             await copy.paged(answer, keys, [asked])
         parts = await copy.paged(answer, keys, request.ranges)
-        most = min(_LISTED_KEYS_MAX, self._page_bytes // _LISTED_KEY_BYTES)
+        most = min(_LISTED_KEYS_MAX, self.page_bytes // _LISTED_KEY_BYTES)
         if after is not None and request.listed_until is not None:
             end = self._end_of_first(min(most, _PAGE_ITEMS), after, min(end, request.listed_until))
         if after is not None and self._log.count(after + 1, end) <= most:
@@ -315,7 +311,7 @@ class History:
             raise QueueNotFoundError(f"the queue {self._queue.name!r} was loaded again: open it first")
         if request.only:
             seqs = sorted({seq for seq in request.only if seq <= self._log.visible and not self._log.is_gone(seq)})
-            return await self._read_listed(request, seqs, max(request.only))
+            return self._page(request, *await self._get(seqs, max(request.only)))
         if request.last_until:
             return await self._read_last(request)
         log, after, deadline_s = self._log, request.after, trio.current_time() + request.wait_s
@@ -329,10 +325,8 @@ class History:
             ):
                 after = await self._wait(_Waiter(request.topic, after), deadline_s)
             began_s = trio.current_time()
-            covered, left_out = (
-                self.copy.covered,
-                self.copy.left_out,
-            )  # what repair adds during the scan is not in this page
+            # What repair adds during the scan is not in this page.
+            covered, left_out = self.copy.covered, self.copy.left_out
             messages, end = await self._search(request.topic, after)
             if self._queue.options.capture_last:
                 messages = await self._without_outdated(messages)
@@ -409,9 +403,6 @@ class History:
         messages, end = await self._get(seqs, end)
         return self._page(request, [each for each in messages if not self._is_withheld(each)], end)
 
-    async def _read_listed(self, request: ReadLog, seqs: list[int], end: int) -> Page:
-        return self._page(request, *await self._get(seqs, end))
-
     async def _search(self, topic: str, after: int) -> tuple[list[QueuedMessage], int]:
         """Return the next messages that may match a topic, and the offset up to which the log was searched. Rare topics
         use an index."""
@@ -452,10 +443,10 @@ class History:
     def _fitting(self, seqs: Sequence[int]) -> int:
         """Return how many of these messages to read for one page."""
         log = self._log
-        if not seqs or sum([log.size_of(*each) for each in log.stored(seqs[0], seqs[-1])]) <= self._page_bytes:
+        if not seqs or sum([log.size_of(*each) for each in log.stored(seqs[0], seqs[-1])]) <= self.page_bytes:
             return len(seqs)
         sizes = accumulate([0 if log.is_gone(seq) else log.size_of(seq, seq) for seq in seqs])
-        return max(1, bisect_right(list(sizes), self._page_bytes))
+        return max(1, bisect_right(list(sizes), self.page_bytes))
 
     def _filter(self, topic: str) -> Callable[[str], object] | None:
         """Return a function that tests whether a message's topic matches; None if the subscription gets all that is
@@ -467,7 +458,7 @@ class History:
         offset ``end``."""
         rows: list[Row] = []
         repaired: list[int] = []
-        room, is_wanted = self._page_bytes, None if request.last_until else self._filter(request.topic)
+        room, is_wanted = self.page_bytes, None if request.last_until else self._filter(request.topic)
         for message in messages:
             envelope = captured_envelope(message)
             if not envelope or (is_wanted is not None and not is_wanted(describe(envelope)[0])):
@@ -481,7 +472,7 @@ class History:
             if room < 0:
                 if rows:
                     return Page(rows, message.seq - 1, repaired=repaired)
-                size = max(self._page_bytes // 4, len(data) + room)
+                size = max(self.page_bytes // 4, len(data) + room)
                 if size < len(data):
                     part = (message.seq, stored_us or message.published_us, envelope, data[:size])
                     return Page([part], message.seq - 1, repaired=repaired, is_partial=True)
@@ -497,7 +488,7 @@ class History:
         if after >= self._recent.after and (recent := self._recent.page(after, _PAGE_ITEMS)):
             await trio.lowlevel.checkpoint()
             return [each for each in recent if not log.is_gone(each.seq)], recent[-1].seq
-        messages = await self._engine.inspector.page(log, max(after, log.trimmed) + 1, _PAGE_ITEMS, self._page_bytes)
+        messages = await self._engine.inspector.page(log, max(after, log.trimmed) + 1, _PAGE_ITEMS, self.page_bytes)
         return messages, messages[-1].seq if messages else end
 
     # Waiting: one task reads new messages for all requests, and wakes only those that get one

@@ -7,8 +7,8 @@ from typing import Final
 import trio
 
 from dep2p.errors import StoreError
+from dep2p.node.history.capture.envelope import first_stored_us
 from dep2p.node.queues.broker.inspector import QueueInspector
-from dep2p.protocols.queues.attributes import repaired_us
 from dep2p.protocols.queues.message import QueuedMessage
 from dep2p.protocols.queues.queue import Queue
 
@@ -53,6 +53,6 @@ class HistoryStart:
                         self._include(message)
 
     def _include(self, message: QueuedMessage) -> None:
-        stored_s = (repaired_us(message.attributes) or message.published_us) / 1e6
+        stored_s = first_stored_us(message) / 1e6
         if stored_s:  # a damaged message has no time
             self._retention.since_s = min(stored_s, self._retention.since_s or stored_s)
