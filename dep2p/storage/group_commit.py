@@ -104,6 +104,7 @@ class GroupCommit[B: Batch]:
         before: Callable[[], None] = lambda: None,
         after: Callable[[], None] = lambda: None,
         is_busy: Callable[[], bool] = lambda: False,
+        may_wait_until: Callable[[], float] = lambda: -math.inf,
     ) -> None:
         self.store = store
         self.calls: StoreCalls = StoreCalls(store.location)
@@ -111,7 +112,7 @@ class GroupCommit[B: Batch]:
         self.counters: Counter[str] = Counter()
         self.commit_seconds: Counter[float] = Counter()
         """Commits by upper bound of their seconds; the rest is under infinity."""
-        self.may_wait_until: Callable[[], float] = lambda: -math.inf
+        self._may_wait_until = may_wait_until
         """Returns the time until which the present changes may wait for more. It is asked again after each kick."""
         self._owner = owner
         self._before = before
@@ -150,7 +151,7 @@ class GroupCommit[B: Batch]:
             if not self._is_due:
                 self._notify_done()
                 continue
-            if (until_s := self.may_wait_until()) > trio.current_time():
+            if (until_s := self._may_wait_until()) > trio.current_time():
                 await self._wait_for_more(until_s)
             if await self._write_one():
                 failures = 0
@@ -181,7 +182,7 @@ class GroupCommit[B: Batch]:
         with trio.move_on_at(until_s):
             while True:
                 self._before()
-                if self.may_wait_until() < until_s:
+                if self._may_wait_until() < until_s:
                     return
                 self.is_kicked = False
                 await self._sleeper.wait()

@@ -28,8 +28,7 @@ class QueueCommit(GroupCommit[StoreBatch]):
         may_wait_until: Callable[[], float],
         on_lost: Callable[[StoreError], None] = lambda _error: None,
     ) -> None:
-        super().__init__(store, owner, before=before, after=after, is_busy=is_busy)
-        self.may_wait_until = may_wait_until
+        super().__init__(store, owner, before=before, after=after, is_busy=is_busy, may_wait_until=may_wait_until)
         self._queue_store = store
         self.on_lost: Callable[[StoreError], None] = on_lost
         """Called when the store can never be written again: see `ServerStore.lost`."""

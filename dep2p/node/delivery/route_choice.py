@@ -167,6 +167,11 @@ class MemberRoutes:
                 await self._handover.until_delivered(lane)
         lane.receiver.is_forwarded = False
 
+    async def has_waited_for_holder(self, lane: PeerSender) -> bool:
+        """Wait while the holder serves a reader that has just been connected. If True, choose the route again."""
+        handover = self._handover
+        return handover is not None and handover.parcels.has(lane) and await handover.has_waited_for_relay(lane)
+
     def _is_away(self, lane: PeerSender) -> bool:
         if self._gate.verified_connection(lane.peer) is not None:
             return False

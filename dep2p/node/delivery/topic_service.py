@@ -25,6 +25,7 @@ from dep2p.node.delivery.accepting.audience_finder import BrokerShares, ClientPu
 from dep2p.node.delivery.accepting.parts import PublisherParts
 from dep2p.node.delivery.accepting.topic_entry import TopicEntry
 from dep2p.node.delivery.jobs.intake import JobIntake
+from dep2p.node.delivery.jobs.offers import JobOffers
 from dep2p.node.delivery.log.entry import AppendedPublishes
 from dep2p.node.delivery.programs.filters import ProgramFilters
 from dep2p.node.delivery.programs.local_programs import LocalPrograms
@@ -38,6 +39,7 @@ from dep2p.node.delivery.sending.sender import LaneUploads, PeerSender
 from dep2p.node.delivery.service import ReliableDelivery, checked_ttl_s
 from dep2p.node.delivery.types import FillingRoom, TopicDraft
 from dep2p.node.history.capture.service import Captures
+from dep2p.node.messaging.service import Messaging
 from dep2p.node.pubsub.service import PubSub
 from dep2p.node.pubsub.topic_readers import TopicReaders
 from dep2p.node.pubsub.validation import IN_VALIDATOR
@@ -80,6 +82,7 @@ class DeliveryTopics:
         delivery: ReliableDelivery,
         pubsub: PubSub,
         membership: Membership,
+        messaging: Messaging,
         subscribers: TopicReaders,
         captures: Captures,
         find_peer: Callable[[str], Awaitable[PeerId]],
@@ -98,11 +101,11 @@ class DeliveryTopics:
 
         self._programs = LocalPrograms(log, pubsub, resend)
         self.program_filters: ProgramFilters = self._programs.filters
-        jobs = JobIntake(context, pubsub, resend)
-        self.receiver: TopicReceiver = TopicReceiver(log, pubsub, membership, captures, self._programs, jobs)
         self.readers: RealmReaders = RealmReaders(
             log, delivery.host, pubsub, membership, subscribers, captures, self._programs.seats
         )
+        jobs = JobIntake(context, pubsub, resend, JobOffers(messaging, log, self.readers.known, self.readers.lanes))
+        self.receiver: TopicReceiver = TopicReceiver(log, pubsub, membership, captures, self._programs, jobs)
         self.seen: SeenSubscribers = self.readers.seen
         self.discovery: ReaderDiscovery = self.readers.discovery
         self._known = self.readers.known

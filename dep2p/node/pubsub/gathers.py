@@ -87,10 +87,17 @@ class Gathering:
 class TopicGathers:
     """The gathers of one realm: those of this node, and its answers to those of others."""
 
-    def __init__(self, messaging: Messaging, pubsub: PubSub, limits: Limits, own: PeerId) -> None:
+    def __init__(
+        self,
+        messaging: Messaging,
+        pubsub: PubSub,
+        limits: Limits,
+        own: PeerId,
+        never_answering: Callable[[str], Awaitable[Sequence[PeerId]]],
+    ) -> None:
         self._messaging = messaging
         self._pubsub = pubsub
-        self.never_answering: Callable[[str], Awaitable[Sequence[PeerId]]] | None = None
+        self._never_answering = never_answering
         """Returns the members that subscribe to a topic only to capture it."""
         self._limits = limits
         self._own = own
@@ -139,7 +146,7 @@ class TopicGathers:
             with trio.move_on_at(deadline) as publishing:
                 readers = self._pubsub.readers
                 expected = self._pubsub.peers(topic) if readers is None else await readers.expected(topic)
-                silent = () if self.never_answering is None else await self.never_answering(topic)
+                silent = await self._never_answering(topic)
                 published = await self._pubsub.publish(topic, as_bytes(body, "the message"), headers=headers)
                 here = [self._own] if published.local_subscriptions else []
                 others = [peer for peer in expected if peer not in silent]

@@ -147,14 +147,12 @@ class RouterShell:
             self,
             self.counters,
             wire.check_signature,
-            lambda message, peer: self.local.public_message(message, peer, trio.current_time()),
+            self.local,
             items_max=limits.pubsub_validating_max,
             on_held=lambda is_held: (holds.hold if is_held else holds.release)(self.validation),
             access=access,
         )
         self.router.inbound.has_validators = self.validation.by_topic.__contains__
-        self.validation.on_asked = self.local.hear_unjudged
-        self.validation.on_refused = self.local.note_refused
         self._receiver: RpcReceiver = RpcReceiver(
             self, self.router, self.links, self.validation, access, self.joined.matching
         )

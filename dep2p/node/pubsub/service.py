@@ -1,7 +1,7 @@
 """Pub/sub of one network, as programs and the other services of a node call it.
 
 `PubSub` is the front of a `RouterShell`, which owns the router and the tasks. Most of its fields are parts of that
-shell, kept here for quick access. Services that are built later add `reliable`, `offer_jobs` and the declared readers,
+shell, kept here for quick access. Services that are built later add `reliable` and the declared readers,
 all of which stay None on the public network.
 
 It is *new* until `run` has started, then *running*, and *ended* once `run` is cancelled, which ends all topics without
@@ -19,7 +19,7 @@ import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 from trio.lowlevel import checkpoint_if_cancelled
@@ -71,9 +71,6 @@ from dep2p.topic_types import (
 )
 from dep2p.traces.schema import Depth
 from dep2p.types import PeerId, RealmId, Rng, peer_id_bytes
-
-if TYPE_CHECKING:
-    from dep2p.protocols.delivery.job_rules import JobOffer
 
 logger: logging.Logger = logging.getLogger("dep2p.pubsub")
 
@@ -133,8 +130,6 @@ class PubSub:
         """Returns why the signature of a message does not hold, or None."""
         self.reliable: ReliableTopics | None = None
         """Publishes reliably; None on the public network."""
-        self.offer_jobs: Callable[[PeerId, JobOffer], Awaitable[list[int]]] | None = None
-        """Offers a group's waiting jobs back to their author; None on the public network."""
 
     @property
     def readers(self) -> DistantReaders | None:

@@ -66,6 +66,7 @@ class Unconfirmed:
         outcomes: MessageOutcomes,
         on_failure: Callable[[bytes, str, Setback | None], None],
         buffer: Iterable[TopicMessage | Lagged] = (),
+        give_up_seat: Callable[[], int] = lambda: 0,
     ) -> None:
         """``buffer`` is the subscription's, with the items that are still to be passed on."""
         self.outcomes: MessageOutcomes = outcomes
@@ -76,7 +77,7 @@ class Unconfirmed:
         self._confirmable = sys.maxsize
         self.is_cut: bool = False
         """Whether the feed has ended against its program's will, so that the program will open it again."""
-        self.give_up_seat: Callable[[], int] = lambda: 0
+        self.give_up_seat: Callable[[], int] = give_up_seat
         """See `SubscriptionSeat.give_up`."""
         self.gaps_passed: int = 0
         """How many gaps of reliable messages were passed on."""

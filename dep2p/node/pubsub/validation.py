@@ -80,6 +80,17 @@ class Validator:
             self._suspects.pop(message.sender, None)
 
 
+class JudgedReaders(Protocol):
+    """This node's readers, as the validation uses them. `LocalReaders` implements it."""
+
+    def public_message(self, message: RouterMessage, peer: PeerId | None, now: float) -> TopicMessage: ...
+    def hear_unjudged(self, message: RouterMessage) -> None:
+        """Note a neighbour's message that goes to validators."""
+
+    def note_refused(self, message: RouterMessage) -> None:
+        """Note a message that has passed the check of its signature, and is not accepted."""
+
+
 class Validation:
     """The messages that wait for a verdict.
 
@@ -91,7 +102,7 @@ class Validation:
         judge: Judge,
         counters: Counter[str],
         check_signature: Callable[[RouterMessage], str | None],
-        public_message: Callable[[RouterMessage, PeerId | None], TopicMessage],
+        readers: JudgedReaders,
         *,
         items_max: int,
         on_held: Callable[[bool], None],
@@ -102,7 +113,7 @@ class Validation:
         self._judge = judge
         self._counters = counters
         self._check_signature = check_signature
-        self._public_message = public_message
+        self._readers = readers
         self._high = max(1, items_max // 2)
         self._low = items_max // 8
         self._on_held = on_held
@@ -126,10 +137,6 @@ class Validation:
         """Messages that wait for a certificate or a key, and the time since which they do."""
         self._early_bytes = 0
         self.by_topic: dict[str, list[Validator]] = {}
-        self.on_asked: Callable[[RouterMessage], None] = lambda _message: None
-        """Called with each neighbour's message that goes to validators."""
-        self.on_refused: Callable[[RouterMessage], None] = lambda _message: None
-        """Called with each one that has passed the check of its signature, and is not accepted."""
 
     def __len__(self) -> int:
         return len(self._waiting) + self._at_work + self._passed
@@ -231,7 +238,7 @@ class Validation:
             return
         validators = self.by_topic.get(message.topic)
         if validators:
-            self.on_asked(message)
+            self._readers.hear_unjudged(message)
             self._ask(ticket, message, peer, list(validators))
         else:
             self._judge.judged(ticket, _ACCEPT)
@@ -239,7 +246,7 @@ class Validation:
     def _conclude(self, ticket: int, message: RouterMessage, verdict: Verdict) -> None:
         self._judge.judged(ticket, verdict)
         if verdict is not _ACCEPT:
-            self.on_refused(message)
+            self._readers.note_refused(message)
 
     def _keep_early(self, ticket: int, message: RouterMessage, peer: PeerId, since_s: float | None) -> bool:
         now = trio.current_time()
@@ -303,7 +310,7 @@ class Validation:
 
     def _ask(self, ticket: int, message: RouterMessage, peer: PeerId, validators: list[Validator]) -> None:
         """Run sync validators inline; from the first async one on, continue in a separate task."""
-        public = self._public_message(message, peer)
+        public = self._readers.public_message(message, peer, trio.current_time())
         for number, validator in enumerate(validators):
             try:
                 answer = validator.fn(public)

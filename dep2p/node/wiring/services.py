@@ -220,7 +220,6 @@ class NodeServices:
 
     def of_realm(self, parts: RealmParts) -> RealmServices:
         """Make the services of a realm that the node is joining. Most are loaded with the first realm."""
-        from dep2p.node.delivery.jobs.offers import JobOffers
         from dep2p.node.delivery.service import NodeWideParts, ReliableDelivery
         from dep2p.node.delivery.topic_service import DeliveryTopics
         from dep2p.node.history.capture.service import Captures
@@ -258,17 +257,21 @@ class NodeServices:
         )
         readers = TopicReaders(parts.messaging, parts.pubsub, parts.membership)
         topics: DeliveryTopics = DeliveryTopics(
-            delivery, parts.pubsub, parts.membership, readers, captures, lambda peer: self.roster.find(peer, realm_id)
+            delivery,
+            parts.pubsub,
+            parts.membership,
+            parts.messaging,
+            readers,
+            captures,
+            lambda peer: self.roster.find(peer, realm_id),
         )
-        parts.pubsub.offer_jobs = JobOffers(
-            parts.messaging, delivery.log, topics.readers.known, topics.readers.lanes
-        ).offer
         queues = QueueServiceOnDemand(
             self._host, parts.membership, realm_id, self._limits, self.queue_store, self._rng, lambda: names
         )
         names: QueueNames = QueueNames(realm_id, parts.membership, parts.messaging, delivery, self.queue_store, queues)
-        gathers = TopicGathers(parts.messaging, parts.pubsub, self._limits, self._host.peer_id)
-        gathers.never_answering = captures.never_answering
+        gathers = TopicGathers(
+            parts.messaging, parts.pubsub, self._limits, self._host.peer_id, captures.never_answering
+        )
         return RealmServices(
             delivery=delivery,
             sessions=SessionService(

@@ -3,12 +3,13 @@
 import logging
 from collections import Counter
 from collections.abc import Callable
+from unittest.mock import Mock
 
 import pytest
 import trio
 import trio.testing
 
-from dep2p import Limits, Node, TopicMessage
+from dep2p import Limits, Node
 from dep2p.base.encoding.length_prefixed import encode_length_prefixed
 from dep2p.gossipsub.codecs.libp2p import Libp2pCodec
 from dep2p.gossipsub.events import Verdict
@@ -17,7 +18,7 @@ from dep2p.gossipsub.params import GossipParams
 from dep2p.gossipsub.rpc import IHave, Prune, Rpc, RpcMessage, SubscriptionChange
 from dep2p.gossipsub.state.control_rate import CONTROL_FLOOD_S, CONTROL_ITEMS_BURST, CONTROL_ITEMS_PER_S
 from dep2p.host.interface import ByteStream, Connection
-from dep2p.node.pubsub.validation import Validation
+from dep2p.node.pubsub.validation import JudgedReaders, Validation
 from dep2p.node.pubsub.wire_formats import MESHSUB_1_2
 from dep2p.protocols.fairness.turns import UNITS_PER_TURN
 from dep2p.protocols.wire.frame import FrameType, encode_frame
@@ -184,7 +185,7 @@ async def test_messages_wait_for_verdicts_in_turns_by_neighbour(autojump_clock: 
         verdicts,
         Counter(),
         lambda message: None,
-        lambda message, peer: TopicMessage(message.topic, message.data, peer, None, message.id, peer),
+        Mock(JudgedReaders),
         items_max=1_000,
         on_held=lambda is_held: None,
     )

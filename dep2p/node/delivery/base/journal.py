@@ -216,9 +216,10 @@ class Journal:
         self.may_accept: bool = True
         """False if it is in memory for lack of a data directory, and not because the program has chosen that."""
         self._changes = _Changes()
-        self._commits: GroupCommit[DeliveryBatch] = _JournalCommit(store, self._changes)
+        self._commits: GroupCommit[DeliveryBatch] = _JournalCommit(
+            store, self._changes, may_wait_until=self._changes.due_s
+        )
         self.health: StoreHealth = self._commits.health
-        self._commits.may_wait_until = self._changes.due_s
 
     @staticmethod
     def lack_of_disk() -> StoreError:

@@ -39,7 +39,6 @@ class Handover:
 
     def want(self, lane: PeerSender) -> None:
         """Note that a lane needs a holder."""
-        lane.leave_to_holder = self._leave_to_holder
         first = next(iter(lane.core.unsettled.values()), None)
         if first is not None and self._topics.get(lane) != first.topic:
             self._topics[lane] = first.topic
@@ -65,8 +64,8 @@ class Handover:
                 state.stalled_s = trio.current_time()
                 return
 
-    async def _leave_to_holder(self, lane: PeerSender) -> bool:
-        """Wait as in `until_delivered` if the holder is the relay to the reader. See `PeerSender.leave_to_holder`."""
+    async def has_waited_for_relay(self, lane: PeerSender) -> bool:
+        """Wait as in `until_delivered` if the holder is the relay to the reader. True if it has, without a stall."""
         state, holder = self.parcels.state(lane), self.holder()
         is_held_by_relay = holder is not None and holder.peer == self._relay_to(lane) and self._is_first_held(state)
         if self.parcels.has_stalled(lane) or not (is_held_by_relay or self._is_first_going_to_relay(state)):

@@ -88,6 +88,10 @@ class LeafUploads:
         self.added(lane)
         await self.parcels.until_direct(lane)
 
+    async def has_waited_for_holder(self, lane: PeerSender) -> bool:
+        """Return False: a leaf's lane dials only when `until_direct` has given up on the hub."""
+        return False
+
     # For the parcels
 
     def holder(self) -> Connection | None:

@@ -4,7 +4,7 @@ Invariant: while any message is only on disk, new messages join the `DiskTail` t
 """
 
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from itertools import takewhile
 from typing import Final, Protocol
 
@@ -71,6 +71,10 @@ class LaneUploads(Protocol):
 
     async def until_direct(self, lane: "PeerSender") -> None:
         """Wait while a holder or the mesh delivers a lane's messages, until the lane is empty or needs its own link."""
+
+    async def has_waited_for_holder(self, lane: "PeerSender") -> bool:
+        """Wait while a holder serves a reader that has just been connected. If True, choose the lane's route again."""
+        ...
 
 
 class LaneLog(Protocol):
@@ -141,9 +145,6 @@ class PeerSender:
         self.is_paused: bool = False
         """While this is true, the lane opens no link. Call `resume` after clearing it."""
         self.link: SessionLink | None = None
-        self.leave_to_holder: Callable[[PeerSender], Awaitable[bool]] | None = None
-        """Set once the lane has needed a holder. Waits while that serves a reader which has just been connected, and
-        returns True if the lane must then choose its route again instead of opening its link."""
         self.last_error: str = ""
         self._context = context
         self.receiver: ReceiverPresence = ReceiverPresence()
@@ -434,7 +435,7 @@ class PeerSender:
 
     async def has_waited_for_holder(self) -> bool:
         """Let a holder finish what it has begun for the connected reader. If True, choose the lane's route again."""
-        return self.leave_to_holder is not None and await self.leave_to_holder(self)
+        return self._uploads is not None and await self._uploads.has_waited_for_holder(self)
 
     async def before_link(self, connection: Connection) -> None:
         """Do what must precede this lane's new link; see `MessageLog.before_link`."""
