@@ -388,8 +388,8 @@ class Captures:
             return True
         return peer in members.announced(FAILOVER_KIND)
 
-    def _count_stranded(self, heir: "ChannelHeir", count: int) -> None:
-        if heir.strands_publishes:
+    def _count_stranded(self, queue: "Queue", count: int) -> None:
+        if queue in self._running and self._running[queue].heir.strands_publishes:
             self._counts["publishes_stranded"] += count
 
     async def review(self) -> None:
@@ -458,7 +458,8 @@ class Captures:
         file = await IndexFile.open(engine, queue)
         if queue.is_deleted or self._nursery is None:
             return
-        history = History(engine, queue, self._counts, self._limits.message_bytes_max, file, self._pace)
+        on_direct = partial(self._count_stranded, queue)
+        history = History(engine, queue, self._counts, self._limits.message_bytes_max, file, self._pace, on_direct)
         recorder = Recorder(engine, queue, self._pubsub, self.own, self._counts, history)
         context = RepairContext(
             self, self._pubsub, self._counts, self._other_copies, engine.wall_us, lambda: self._membership.is_loaded
@@ -473,7 +474,6 @@ class Captures:
         missed = MissedByRetention(queue, history, self._on_loss)
         repair = Repair(context, _capture_of(queue), history, recorder, shadows, missed)
         heir = ChannelHeir(engine, queue, shadows, repair.compare_now, self._on_loss)
-        history.copy.on_direct = partial(self._count_stranded, heir)
         orders = ChannelOrders(engine, queue, history.copy, repair, self._on_loss)
         running = _Running(recorder, history, repair, shadows, heir, orders)
         tapping = ExitStack()

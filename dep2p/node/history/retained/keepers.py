@@ -67,6 +67,9 @@ class Keepers:
         pubsub: PubSub,
         limits: Limits,
         perform: "Callable[[PeerId, KeeperRequest], Awaitable[Struct]]",
+        *,
+        has_bootstrap: bool,
+        may_stand_alone: bool,
     ) -> None:
         self.membership = membership
         self.pubsub = pubsub
@@ -80,8 +83,8 @@ class Keepers:
         self.scope: tuple[str, ...] = ()
         """The names and patterns whose values this node keeps, if it is a leaf."""
         self._hub_origin_us: int | None = None
-        self.has_bootstrap: bool = False
-        self.may_stand_alone: bool = False
+        self._has_bootstrap = has_bootstrap
+        self._may_stand_alone = may_stand_alone
         """Whether values that this node takes before it has met a member would outlive it."""
         self._met = trio.Event()
         self._meet_by_s = trio.current_time() + _MEETING_S
@@ -111,13 +114,13 @@ class Keepers:
         """A node that is still dialing must not take itself for the whole realm. Raises PeerNotFoundError."""
         if self.pubsub.hubs.is_starting:
             await self.pubsub.hubs.wait_while_starting()
-        if self._met.is_set() or not (self.has_bootstrap or self.membership.introducers):
+        if self._met.is_set() or not (self._has_bootstrap or self.membership.introducers):
             return
         if self.membership.topology.members_up():
             self._met.set()
         with trio.move_on_at(self._meet_by_s):
             await self._met.wait()
-        if not (self._met.is_set() or self.includes_own or self.may_stand_alone):
+        if not (self._met.is_set() or self.includes_own or self._may_stand_alone):
             raise PeerNotFoundError("retained values need a member, and this node has reached none: run `dep2p check`")
 
     def announced(self) -> list[PeerId]:

@@ -72,8 +72,15 @@ class RetainedValues:
         *,
         has_bootstrap: bool,
     ) -> None:
-        self._keepers = Keepers(membership, messaging, pubsub, limits, self._perform)
-        self._keepers.has_bootstrap, self._keepers.may_stand_alone = has_bootstrap, store.is_durable
+        self._keepers = Keepers(
+            membership,
+            messaging,
+            pubsub,
+            limits,
+            self._perform,
+            has_bootstrap=has_bootstrap,
+            may_stand_alone=store.is_durable,
+        )
         self._membership = membership
         self._messaging = messaging
         self._pubsub = pubsub

@@ -106,7 +106,17 @@ class _Copied(Struct):
 class LogCopy:
     """The state of one loaded capturing queue that repair needs. Its calls raise StoreError."""
 
-    def __init__(self, engine: QueueEngine, queue: Queue, scan: Scan, file: IndexFile | None, pace: LiveFirst) -> None:
+    def __init__(
+        self,
+        engine: QueueEngine,
+        queue: Queue,
+        scan: Scan,
+        file: IndexFile | None,
+        pace: LiveFirst,
+        on_direct: Callable[[int], None],
+    ) -> None:
+        """``on_direct`` gets a count of new messages that were put straight into the queue, and reach no other copy."""
+        self._on_direct = on_direct
         self._pace = pace
         self._engine = engine
         self._queue = queue
@@ -152,8 +162,6 @@ class LogCopy:
         self.confirmed: ConfirmedOffsets = ConfirmedOffsets(queue)
         self.is_catching_up: bool = False
         """Whether this copy is fetching a long backlog from another."""
-        self.on_direct: Callable[[int], None] = lambda _count: None
-        """Called with a number of new messages that were put into the queue directly, and so reach no other copy."""
         self._indexing = trio.Lock()
         self._pruning = trio.Lock()
         self._saving = trio.Lock()
@@ -459,7 +467,7 @@ class LogCopy:
         self._note_indexed([(seq, stored_us) for seq, _, stored_us in captured])
         if len(captured) < len(messages):
             new = [each for each in messages if each.seq > self._starts[-1][1] and not each.only_channel]
-            self.on_direct(sum(not captured_envelope(each) for each in new))
+            self._on_direct(sum(not captured_envelope(each) for each in new))
 
     def _note_indexed(self, messages: Sequence[tuple[int, int]]) -> None:
         """Count newly indexed messages, and remember which ones must expire early. Each is an offset, with its original

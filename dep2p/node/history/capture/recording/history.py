@@ -102,6 +102,7 @@ class History:
         message_bytes_max: int,
         file: IndexFile | None,
         pace: LiveFirst,
+        on_direct: Callable[[int], None],
     ) -> None:
         self.pace: LiveFirst = pace
         self._engine = engine
@@ -115,7 +116,7 @@ class History:
             engine.changed()
         self._id = log_id(queue)
         self.positions: SavedPositions = SavedPositions(queue, message_bytes_max)
-        self.copy: LogCopy = LogCopy(engine, queue, self._scan, file, pace)
+        self.copy: LogCopy = LogCopy(engine, queue, self._scan, file, pace, on_direct)
         self.damage: LogDamage = LogDamage(engine, queue, self.copy)
         self.upkeep: Upkeep | None = None if file is None else Upkeep(engine, queue, self.copy, file.blocks)
         self._file = file
