@@ -1,19 +1,17 @@
 """The rows of an outbox that wait for a shard which is stopped or lost, while the other rows go on. Pure.
 
-Such a row has an ``error`` that begins with `SHARD_AWAY`. The first batch keeps its number and its publisher id,
-because the shard may have taken it. All later rows of that shard wait behind it, without a number.
+The first batch keeps its number and its publisher id, because the shard may have taken it. All later rows of that shard
+wait behind it, without a number.
 """
 
 from collections.abc import Iterable
-from typing import Final, Literal, Self
+from typing import Literal
 
 from msgspec import Struct
 
 from dep2p.protocols.queues.names import logical_partition
 from dep2p.protocols.queues.ordering.key_queues import key_of
 from dep2p.protocols.queues.wire.frames import WireMessage
-
-SHARD_AWAY: Final = "waits for its shard"
 
 
 class OutboxRelayBatch(Struct, frozen=True):
@@ -29,6 +27,16 @@ class OutboxRelayBatch(Struct, frozen=True):
     ids: list[int]
     """The rows of the messages."""
     messages: list[WireMessage]
+
+
+class OutboxRefusal(Struct, frozen=True):
+    """Why a queue has not taken a batch."""
+
+    kind: str
+    """The class of the error."""
+    text: str
+    awaits_queue: bool = False
+    """The queue does not exist, and the rows go once it does. Other refusals are final."""
 
 
 class AwayShard:
@@ -54,21 +62,6 @@ class AwayShard:
         shard = cls(batch.queue, batch.destination, batch.publisher, why)
         shard.first = batch
         return shard
-
-    @classmethod
-    def from_row(cls, queue: str, destination: str, error: str) -> Self:
-        """Decode the columns of a row that waits; the counterpart of `error`. Raises ``ValueError``."""
-        publisher, _, why = error.removeprefix(f"{SHARD_AWAY} (").partition("): ")
-        return cls(queue, destination, bytes.fromhex(publisher), why)
-
-    @property
-    def error(self) -> str:
-        """The text in the column ``error`` of its rows.
-
-        The id has no column of its own: a relay may lack the right to add one, and relays of 0.15.0, which share the
-        table, would leave an outdated id in it.
-        """
-        return f"{SHARD_AWAY} ({self.publisher.hex()}): {self.why}"
 
     def add(self, attributes: Iterable[bytes]) -> None:
         """Note the keys of rows that wait."""

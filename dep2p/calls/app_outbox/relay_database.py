@@ -22,10 +22,18 @@ from dep2p.base.seams import entropy
 from dep2p.base.text.database_urls import without_driver
 from dep2p.calls.app_outbox.addresses import database_at
 from dep2p.calls.app_outbox.app_outbox import row_checksum
-from dep2p.calls.app_outbox.away_shards import SHARD_AWAY, AwayShard, OutboxRelayBatch
+from dep2p.calls.app_outbox.away_shards import AwayShard, OutboxRefusal, OutboxRelayBatch
 from dep2p.calls.app_outbox.connections import POSTGRES, SQLITE, AppConnection, Rows, app_connection
 from dep2p.calls.app_outbox.other_outboxes import AppOutboxFile, OtherSchemas
 from dep2p.calls.app_outbox.relay_owner import NO_OWNER, OutboxRelayOwner
+from dep2p.calls.app_outbox.row_errors import (
+    DAMAGED,
+    WAITS_FOR_QUEUE,
+    WAITS_FOR_SHARD,
+    decode_wait,
+    encode_refusal,
+    encode_wait,
+)
 from dep2p.calls.app_outbox.tables import checked_table, column_names, create_tables
 from dep2p.errors import (
     StoreLockedError,
@@ -38,12 +46,6 @@ logger: logging.Logger = logging.getLogger("dep2p.storage")
 _BATCH_ITEMS: Final = 256
 _BATCH_BYTES: Final = 262_144
 _BUSY_TIMEOUT_S: Final = 5.0
-_ERROR_CHARS: Final = 500
-NO_QUEUE_YET: Final = "QueueNotFoundError: waits for its queue"
-"""Begins the error of such a row. Rows that earlier releases refused stay refused: their work may be done by now."""
-_DAMAGED: Final = (
-    "its checksum is wrong: the row is damaged or was edited. To publish it, set checksum and error to null"
-)
 _BEGIN: Final = {
     SQLITE: "begin immediate",  # it writes from the beginning, so that nothing it has read is old
     # An outbox is usually empty when its statistics are taken, so the planner would scan and sort a sudden backlog.
@@ -165,7 +167,7 @@ class AppOutboxDatabase:
         self._run(f"update {self._table}_relay set owner = ? where owner = ?", new, old)
 
     def _read_missing(self) -> None:
-        rows = self._run(f"select distinct queue from {self._table} where error like ?", f"{NO_QUEUE_YET}%")
+        rows = self._run(f"select distinct queue from {self._table} where error like ?", WAITS_FOR_QUEUE)
         self.missing.clear()
         self.missing.update(dict.fromkeys(str(queue) for (queue,) in rows))
         self._read_away()
@@ -173,17 +175,17 @@ class AppOutboxDatabase:
     def _read_away(self) -> None:
         found: dict[tuple[str, str, str], AwayShard] = {}
         rows = self._run(
-            f"select queue, destination, error, attributes from {self._table} where error like ?", f"{SHARD_AWAY} (%"
+            f"select queue, destination, error, attributes from {self._table} where error like ?", WAITS_FOR_SHARD
         )
         for queue, destination, error, attributes in convert(rows, list[tuple[str, str, str, bytes]]):
             if (shard := found.get((queue, destination, error))) is None:
-                shard = found[queue, destination, error] = AwayShard.from_row(queue, destination, error)
+                shard = found[queue, destination, error] = decode_wait(queue, destination, error)
             shard.add([attributes])
         for shard in found.values():
             first = self._sound_rows(
                 "id, queue, attributes, body, batch",
                 "error = ? and destination = ? and batch is not null order by id",
-                shard.error,
+                encode_wait(shard),
                 shard.destination,
             )
             if numbered := convert(first, list[tuple[int, str, bytes, bytes, int]]):
@@ -221,14 +223,14 @@ class AppOutboxDatabase:
     def hold(self, batch: OutboxRelayBatch, why: str) -> None:
         """Let a batch wait behind the rows that hold it up, or as the first one of its shard, which has failed."""
         waiting = next((each for each in self.away if each.holds_up(batch)), None)
-        shard = waiting or AwayShard.of(batch, why[:_ERROR_CHARS])
+        shard = waiting or AwayShard.of(batch, why)
         with self._step():
             self._claim()
             self._run(
                 f"update {self._table} set batch = {'null' if waiting else 'batch'}, destination = ?, error = ? "
                 f"where {_among(batch.ids)} and batch = ?",
                 shard.destination,
-                shard.error,
+                encode_wait(shard),
                 batch.number,
             )
         shard.add(each.attributes for each in batch.messages)
@@ -242,11 +244,11 @@ class AppOutboxDatabase:
         self._run(
             f"update {self._table} set batch = null, destination = '', error = null "
             f"where ({rows}) or (error = ? and destination = ?)",
-            shard.error,
+            encode_wait(shard),
             shard.destination,
         )
 
-    def set_apart(self, batch: OutboxRelayBatch, error: str) -> None:
+    def set_apart(self, batch: OutboxRelayBatch, refusal: OutboxRefusal) -> None:
         """Act on a refusal: a single message stays in the table with its error; the messages of a larger batch go one
         by one."""
         if len(batch.ids) > 1:
@@ -256,10 +258,10 @@ class AppOutboxDatabase:
             self._claim()
             self._run(
                 f"update {self._table} set batch = null, destination = '', error = ? where id = ?",
-                error[:_ERROR_CHARS],
+                encode_refusal(refusal),
                 batch.ids[0],
             )
-        if error.startswith(NO_QUEUE_YET):
+        if refusal.awaits_queue:
             self.missing[batch.queue] = None
 
     def readmit(self, queue: str) -> None:
@@ -267,8 +269,7 @@ class AppOutboxDatabase:
         with self._step():
             if self._claim() == self._written:  # else an earlier relay may have sent the numbered rows
                 self._run(f"update {self._table} set batch = null where {self._unsent} and queue = ?", queue)
-            waiting = f"{NO_QUEUE_YET}%"
-            self._run(f"update {self._table} set error = null where error like ? and queue = ?", waiting, queue)
+            self._run(f"update {self._table} set error = null where error like ? and queue = ?", WAITS_FOR_QUEUE, queue)
         self.missing.pop(queue, None)
 
     def divide(self, batch: OutboxRelayBatch) -> None:
@@ -355,8 +356,8 @@ class AppOutboxDatabase:
             if not damaged:
                 return [row[:-1] for row in rows]
             for each in damaged:
-                self._run(f"update {self._table} set batch = null, error = ? where id = ?", _DAMAGED, each)
-                logger.error("message %s of the outbox %r is not published: %s", each, self._table, _DAMAGED)
+                self._run(f"update {self._table} set batch = null, error = ? where id = ?", DAMAGED, each)
+                logger.error("message %s of the outbox %r is not published: %s", each, self._table, DAMAGED)
 
     def _next_ids(self) -> list[int]:
         """Choose the rows of a new batch by their sizes, without reading any body."""

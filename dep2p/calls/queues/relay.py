@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final, Self, TypeVar, TypeVarTuple
 
 from dep2p.base.concurrency.exception_groups import unwrap_single
-from dep2p.calls.app_outbox.away_shards import AwayShard, OutboxRelayBatch
+from dep2p.calls.app_outbox.away_shards import AwayShard, OutboxRefusal, OutboxRelayBatch
 from dep2p.calls.app_outbox.database_thread import DatabaseThread
 from dep2p.calls.app_outbox.relay_database import AppOutboxDatabase
 from dep2p.calls.queues.async_library import AsyncLibrary, Signal, TaskGroup
@@ -187,8 +187,8 @@ class BaseOutboxRelay:
                     "whether a transaction locks the outbox's tables"
                 )
 
-    async def _set_apart(self, batch: OutboxRelayBatch, error: str) -> None:
-        await self._call(self._database.set_apart, batch, error)
+    async def _set_apart(self, batch: OutboxRelayBatch, refusal: OutboxRefusal) -> None:
+        await self._call(self._database.set_apart, batch, refusal)
 
     async def _hold(self, batch: OutboxRelayBatch, why: str) -> None:
         await self._call(self._database.hold, batch, why)

@@ -6,8 +6,8 @@ from typing import Final, Protocol
 
 from msgspec import Struct
 
-from dep2p.calls.app_outbox.away_shards import AwayShard, OutboxRelayBatch
-from dep2p.calls.app_outbox.relay_database import NO_QUEUE_YET, logger
+from dep2p.calls.app_outbox.away_shards import AwayShard, OutboxRefusal, OutboxRelayBatch
+from dep2p.calls.app_outbox.relay_database import logger
 from dep2p.errors import (
     AccessDeniedError,
     Dep2pError,
@@ -52,7 +52,7 @@ class NumberedBroker(Protocol):
 class AppOutboxWork(Struct, frozen=True):
     """The steps of a relay at its database, `AppOutboxDatabase`, each in a thread."""
 
-    set_apart: Callable[[OutboxRelayBatch, str], Awaitable[None]]
+    set_apart: Callable[[OutboxRelayBatch, OutboxRefusal], Awaitable[None]]
     divide: Callable[[OutboxRelayBatch], Awaitable[None]]
     send_to: Callable[[OutboxRelayBatch, Sequence[str]], Awaitable[list[int]]]
     readmits: Callable[[str], Awaitable[bool]]
@@ -95,7 +95,7 @@ class OutboxRelayFlow:
             raise
         except _REFUSED as error:
             is_missing = isinstance(error, QueueNotFoundError) and not batch.destination
-            await self._work.set_apart(batch, f"{NO_QUEUE_YET if is_missing else type(error).__name__}: {error}")
+            await self._work.set_apart(batch, OutboxRefusal(type(error).__name__, str(error), is_missing))
             if len(batch.ids) == 1:
                 self.counts["refused"] += 1
                 logger.error(

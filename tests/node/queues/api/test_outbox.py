@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from dep2p.calls.app_outbox.app_outbox import create_outbox, publish_in
+from dep2p.calls.app_outbox.away_shards import OutboxRefusal
 from dep2p.calls.app_outbox.relay_database import AppOutboxDatabase
 from dep2p.errors import QueueFullError, StoreError, StoreLockedError, StreamClosedError
 from dep2p.node.queues.access import Rights
@@ -354,7 +355,7 @@ def test_a_batch_that_a_restore_brings_back_keeps_its_number_under_a_later_relay
     backup = sqlite3.connect(":memory:")
     old, new = AppOutboxDatabase(app.path, "dep2p_outbox"), AppOutboxDatabase(app.path, "dep2p_outbox")
     app.order(1, 2)
-    old.set_apart(old.step(None), "too large together")
+    old.set_apart(old.step(None), OutboxRefusal("MessageTooLargeError", "too large together"))
     first = new.step(None)
     app.db.backup(backup)
     second = new.step(first)
