@@ -53,8 +53,6 @@ class HubDistances:
             told = hub.told_hops.pop(key, None)
             if hops is not None:
                 hub.told_hops[key] = hops
-                if told == 0 and hops and reading is not ReaderState.PRESENT:
-                    self._tell(hub, key, reading, 0)  # older hubs pass on only a first-hand loss
                 if hops != told:
                     self._tell(hub, key, ReaderState.PRESENT, hops)
             elif told is not None or hub.peer in ended:

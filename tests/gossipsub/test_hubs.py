@@ -163,6 +163,27 @@ def test_connected_hubs_get_one_copy_of_a_message_and_agree_who_is_absent():
     assert [realm.routers[hub].make_interest().absent_subscribers("t", 1) for hub in realm.hubs] == [readers[1:]] * 4
 
 
+@pytest.mark.parametrize("end", ["Leave", "PeerDown"])
+def test_a_hub_that_loses_a_subscriber_of_two_hubs_reports_only_the_longer_way(end):
+    realm = Routers()
+    first, second = realm.hubs
+    realm.hubs.append(third := realm.add(first))
+    realm.handle(third, SetHub(True))
+    author, reader = realm.add(third), realm.add(first, second)
+    realm.handle(reader, Join("t"))
+    assert realm.publish(author, "t") == [reader]
+    realm.received_bytes.clear()
+    realm.disconnect(reader, first)
+    assert not realm.received_bytes[author], "its subscriber was never gone"
+    assert realm.publish(author, "t") == [reader]
+    if end == "Leave":
+        realm.handle(reader, Leave("t"))
+    else:
+        realm.disconnect(reader, second)
+    absent = [realm.routers[hub].make_interest().absent_subscribers("t", 1) for hub in (second, third)]
+    assert absent == [[] if end == "Leave" else [reader]] * 2
+
+
 def report_mesh(realm, hub, member, mesh):
     report = ReaderReport("t", tuple((each, ReaderState.PRESENT) for each in mesh))
     realm.handle(hub, RpcReceived(member, Rpc(reports=(report,))))
