@@ -378,7 +378,8 @@ class OpenSession(BaseOpenSession):
 
     def _give_up_oversized(self, error: Dep2pError) -> None:
         """If a message that is too large has ended the link, fail it, since it would end each later link too."""
-        if isinstance(error, MessageTooLargeError):  # a server of 0.10.0 or earlier does not always say which it was
+        if isinstance(error, MessageTooLargeError):
+            # A server skips such requests only within a budget. Beyond it, the link's error does not say which it was.
             request_id = self.core.largest_request()
             self.core.give_up(request_id)
             self._answers.fail(request_id, error)
