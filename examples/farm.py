@@ -13,7 +13,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from dep2p.client import Client, ClientStream, Dep2pError, HandlerError, StreamClosedError
+from dep2p.client import Client, ClientStream, Dep2pError, StreamClosedError
 
 
 def compute(scene: bytes, frame: int) -> bytes:
@@ -47,9 +47,7 @@ async def render(client: Client, path: Path) -> None:
                         await asyncio.to_thread(file.write, frame)
             print("done", await asyncio.to_thread(part.replace, path), flush=True)
             return
-        except HandlerError:  # the handler has failed, and would fail again
-            raise
-        except StreamClosedError as error:
+        except StreamClosedError as error:  # the worker was lost; a failed handler would only fail again
             print(f"again {path}: {error}", flush=True)
 
 

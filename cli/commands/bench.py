@@ -16,7 +16,7 @@ from dep2p.cli.framework.names import member_label
 from dep2p.cli.framework.payloads import RealmOption
 from dep2p.cli.framework.render import byte_count, duration
 from dep2p.cli.framework.resolve import resolve_peer
-from dep2p.errors import Dep2pError, NoHandlerError, StreamClosedError
+from dep2p.errors import Dep2pError, HandlerError, NoHandlerError, StreamClosedError
 from dep2p.types import PeerId
 
 if TYPE_CHECKING:
@@ -101,7 +101,7 @@ async def _take_stream(stream: "ClientStream") -> None:
                 received += len(item)
             await stream.send(str(received).encode("ascii"))
             await stream.send_eof()
-    except StreamClosedError:
+    except StreamClosedError, HandlerError:
         return  # the other side gave up
 
 

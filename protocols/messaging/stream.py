@@ -18,7 +18,6 @@ from dep2p.errors import (
     ProtocolError,
     RequestTimeoutError,
     WireError,
-    as_stream_error,
     error_from_wire,
 )
 from dep2p.errors.size_advice import raise_node_limit
@@ -333,9 +332,7 @@ class StreamMachine:
         code, text = decode_error(body)
         self.state = "aborted"
         self._deadline = self._stall = None
-        return Aborted(
-            as_stream_error(error_from_wire(code, text, header_uint(headers, HeaderKey.RETRY_AFTER_MS) or 0))
-        )
+        return Aborted(error_from_wire(code, text, header_uint(headers, HeaderKey.RETRY_AFTER_MS) or 0))
 
     # Time
 

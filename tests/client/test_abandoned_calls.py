@@ -7,6 +7,7 @@ import trio
 
 from dep2p import HandlerError, Node, Realm, StreamClosedError
 from dep2p.client import Client
+from dep2p.errors import is_deliberate
 from dep2p.testing import MemoryNetwork
 
 
@@ -22,7 +23,7 @@ async def client_and_node():
         yield client, node
 
 
-async def test_a_failed_stream_is_caught_under_both_names(autojump_clock):
+async def test_a_failed_stream_is_no_lost_one(autojump_clock):
     async with client_and_node() as (client, node):
 
         @client.on_stream("statement")
@@ -31,10 +32,10 @@ async def test_a_failed_stream_is_caught_under_both_names(autojump_clock):
 
         await client.handlers_ready()
         for opener in (client, node):
-            with pytest.raises(StreamClosedError) as caught:
+            with pytest.raises(HandlerError) as caught:
                 async with opener.stream(await client.peer_id(), "statement") as stream:
                     await stream.receive()
-            assert isinstance(caught.value, HandlerError)
+            assert not isinstance(caught.value, StreamClosedError) and not is_deliberate(caught.value)
             assert caught.value.app_code == "missing"
 
 

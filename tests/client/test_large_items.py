@@ -42,7 +42,7 @@ async def test_an_item_of_the_handler(autojump_clock, caplog, opener, acceptor):
             async with open_stream() as stream:
                 assert await stream.receive() == b"first"
                 await stream.receive()
-    assert isinstance(raised.value, StreamClosedError)
+    assert not isinstance(raised.value, StreamClosedError)
     assert any(
         each.name != "dep2p.daemon.control" and SETTING in caplog.handler.format(each) for each in caplog.records
     )
@@ -64,8 +64,8 @@ async def test_an_item_of_the_opener(autojump_clock, opener, acceptor, pause_s):
                 await stream.send(bytes(LIMIT + 1))
                 await trio.sleep(pause_s)
                 await stream.receive()
-    assert type(raised.value) is not StreamClosedError
-    assert [isinstance(each, StreamClosedError) for each in errors] == [True]
+    assert not isinstance(raised.value, StreamClosedError)
+    assert [isinstance(each, StreamClosedError) for each in errors] == [False]
 
 
 @OPENINGS

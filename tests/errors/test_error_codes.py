@@ -29,7 +29,6 @@ def test_every_wire_exception_is_reached_by_a_code() -> None:
         # The caller raises these two itself: no peer sends them.
         and kind not in (WireError, errors.HeadersTooLargeError, errors.ServiceNotFoundError)
         and kind is not errors.InvalidBodyError  # HANDLER_FAILED, with a code in its text
-        and kind is not errors._StreamHandlerError  # HANDLER_FAILED, as a stream raises it
         and kind is not errors.QueueAccessError  # it crosses the wire of queues, which has codes of its own
     }
     assert reached == defined

@@ -20,6 +20,15 @@ _OWN_REMOVAL = re.compile(
     r"^(from dep2p.errors.)closed_connection import (.*?)(?:, )?((?:is_)?own_removal.*)", re.MULTILINE
 )
 """These names have moved to a module of their own, and the errors are shared."""
+_STREAM_ERROR = re.compile(r"^(from dep2p\.errors import [^.]*?),\s+as_stream_error\b", re.MULTILINE)
+_STREAM_ERRORS = """from dep2p.errors import HandlerError, StreamClosedError
+
+class StreamHandlerError(HandlerError, StreamClosedError): ...
+
+def as_stream_error(error):
+    return StreamHandlerError(*error.args) if type(error) is HandlerError else error
+"""
+"""The shared errors no longer have this function."""
 
 
 def previous_daemon():
@@ -59,8 +68,10 @@ def _rename_package(tree, name):
     (package / "simulated.py").write_text(
         simulated.replace("from tests.history.capture.", "from tests.node.history.capture.")
     )
+    (package / "stream_errors.py").write_text(_STREAM_ERRORS)
     for folder in (package, tree / "protocols", tree / "gossipsub"):
         for path in folder.rglob("*.py"):
             pattern = _MODULE_NAME if path.parent.name in ("loading", "aliases") else None
-            text = _IMPORT.sub(rf"\1{name}", _OWN_REMOVAL.sub(_moved_import, path.read_text()))
+            text = _STREAM_ERROR.sub(r"from dep2p.stream_errors import as_stream_error\n\1", path.read_text())
+            text = _IMPORT.sub(rf"\1{name}", _OWN_REMOVAL.sub(_moved_import, text))
             path.write_text(pattern.sub(rf"\1{name}", text) if pattern else text)

@@ -254,8 +254,6 @@ class _Sending:
 
     def _may_pass(self, error: Dep2pError) -> bool:
         """Whether the error of the latest attempt can be that of an outage or a restart."""
-        if isinstance(error, HandlerError):  # it is a StreamClosedError too
-            return False
         if isinstance(error, NotMemberError) and error.is_removal:
             return False
         if self._is_opening:
@@ -271,7 +269,7 @@ class _Sending:
                     opening.deadline, self._is_opening, self._peer = math.inf, False, stream.peer
                     self._course.line.note_receiver(stream.peer)
                     outcome = await self._cargo.attempt(stream, self._id, self._announce_move)
-        except StreamClosedError, NotMemberError:
+        except StreamClosedError, HandlerError, NotMemberError:
             if outcome is None:  # otherwise the verdict has come, and only the stream's end was lost
                 raise
         if outcome is None:
