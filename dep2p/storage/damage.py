@@ -71,9 +71,9 @@ class ServerRows:
     A row's checksum goes before its meta, so that it needs no column and rows without one remain readable.
     """
 
-    def __init__(self, place: str) -> None:
+    def __init__(self, place: str, on_loss: OnLoss) -> None:
         self.codec: BodyCodec = BodyCodec()
-        self.damage: DamageReport = DamageReport(place)
+        self.damage: DamageReport = DamageReport(place, on_loss)
 
     def pack(self, batch: StoreBatch) -> Iterator[PackedRow]:
         """Yield the new messages of a batch."""

@@ -10,6 +10,7 @@ from dep2p.base.text.database_urls import without_driver
 from dep2p.base.text.secret_text import SecretText
 from dep2p.errors import StoreError
 from dep2p.storage.address_checks import refuse_ignored_part
+from dep2p.storage.losses import OnLoss, log_loss
 from dep2p.storage.queue_store import QueueStore
 from dep2p.storage.replication import HOSTS_MAX, address_of_each_host
 from dep2p.storage.shared_store import LEASE_S, SharedStores
@@ -21,7 +22,9 @@ _PARAMETERS: Final = re.compile(r"(?:[\w-]+=(?:[^\s&%]|%(?!00)[0-9a-fA-F]{2})*(?
 """Well-formed parameters. A driver quotes a malformed one, which may be a part of a password."""
 
 
-def open_url(url: str, sync: Sync, replicas: int = 0, *, lease_s: float = LEASE_S) -> QueueStore:
+def open_url(
+    url: str, sync: Sync, replicas: int = 0, *, lease_s: float = LEASE_S, on_loss: OnLoss = log_loss
+) -> QueueStore:
     """Make a store on a server, which is not opened. ``replicas``: further servers that must have each commit.
 
     Raises ``ValueError`` for an unknown scheme or a malformed address (whose text may hold a password and is never
@@ -38,13 +41,13 @@ def open_url(url: str, sync: Sync, replicas: int = 0, *, lease_s: float = LEASE_
             from dep2p.storage.postgres.store import PostgresStore
         except ImportError:
             raise _no_driver("PostgreSQL", "postgres") from None
-        return PostgresStore(PostgresServers(url, replicas), is_synced=is_synced, lease_s=lease_s)
+        return PostgresStore(PostgresServers(url, replicas), is_synced=is_synced, lease_s=lease_s, on_loss=on_loss)
     if scheme in ("redis", "rediss"):
         try:
             from dep2p.storage.redis.store import RedisStore
         except ImportError:
             raise _no_driver("Redis", "redis") from None
-        return RedisStore(url, is_synced=is_synced, replicas=replicas, lease_s=lease_s)
+        return RedisStore(url, is_synced=is_synced, replicas=replicas, lease_s=lease_s, on_loss=on_loss)
     if scheme in ("mysql", "mariadb"):
         if replicas:
             raise ValueError("[queues] replicas needs a store in PostgreSQL or Redis")
@@ -52,11 +55,13 @@ def open_url(url: str, sync: Sync, replicas: int = 0, *, lease_s: float = LEASE_
             from dep2p.storage.mysql.store import MysqlStore
         except ImportError:
             raise _no_driver("MySQL", "mysql") from None
-        return MysqlStore(url, is_synced=is_synced, lease_s=lease_s)
+        return MysqlStore(url, is_synced=is_synced, lease_s=lease_s, on_loss=on_loss)
     raise ValueError(f"{scheme}:// is not a store: use memory, a path, postgresql://…, mysql://… or redis://…")
 
 
-def open_shared(url: str, sync: Sync, peer: str, *, replicas: int = 0, lease_s: float = LEASE_S) -> SharedStores:
+def open_shared(
+    url: str, sync: Sync, peer: str, *, replicas: int = 0, lease_s: float = LEASE_S, on_loss: OnLoss = log_loss
+) -> SharedStores:
     """Make the same store, shared by several nodes, as the node ``peer`` sees it; not connected.
 
     Raises ``ValueError`` for any other kind of store, or a malformed address; StoreError without its driver.
@@ -73,7 +78,7 @@ def open_shared(url: str, sync: Sync, peer: str, *, replicas: int = 0, lease_s: 
         from dep2p.storage.postgres.shared_store import PostgresStores
     except ImportError:
         raise _no_driver("PostgreSQL", "postgres") from None
-    return PostgresStores(url, peer, is_synced=sync == "always", lease_s=lease_s, replicas=replicas)
+    return PostgresStores(url, peer, is_synced=sync == "always", lease_s=lease_s, on_loss=on_loss, replicas=replicas)
 
 
 def _check_address(scheme: str, url: str) -> None:

@@ -28,6 +28,10 @@ False means that the disk has refused the record.
 """
 
 
+def ignore_loss(_loss: DataLoss) -> None:
+    """Do nothing about a loss."""
+
+
 def log_loss(loss: DataLoss) -> None:
     """Write a loss to the log: the `OnLoss` of a store that belongs to no node."""
     logger.error("%s", one_line(loss.text))

@@ -65,12 +65,14 @@ class EqualMembers:
 class MemberRights:
     """The certificates' rights, without those of peers that this node has blocked."""
 
-    def __init__(self, own: PeerId, source: RightsSource | None = None) -> None:
+    def __init__(
+        self, own: PeerId, source: RightsSource | None = None, resolve: Callable[[str], PeerId] = PeerId
+    ) -> None:
         self.own = own
         self.source: RightsSource = source or EqualMembers()
         self.version: int = 0
         """Rises with each change, so that a hot path can keep an answer."""
-        self.resolve: Callable[[str], PeerId] = PeerId
+        self.resolve: Callable[[str], PeerId] = resolve
         """Turns a member's name into its peer id, and leaves an id as it is. Raises PeerNotFoundError."""
         self._blocked: dict[PeerId, float] = {}
         """The Unix time at which this node blocked each peer."""

@@ -24,7 +24,7 @@ class GroupFleet(Fleet):
 
     @contextmanager
     def serving(self):
-        def stores(_settings, peer):
+        def stores(_settings, peer, **_options):
             return MemoryStores(self.copies.get(peer, self.server), peer)
 
         with patch.object(QueueSettings, "shared_stores", stores):

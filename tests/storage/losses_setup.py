@@ -14,8 +14,7 @@ from dep2p.storage.sqlite.store import SqliteStore
 
 class Queues:
     def __init__(self, path, losses):
-        self.store = SqliteStore(path, reserve_bytes=0)
-        self.store.on_loss = losses.append
+        self.store = SqliteStore(path, reserve_bytes=0, on_loss=losses.append)
         self.store.open()
 
     def add(self, number):

@@ -21,17 +21,16 @@ class SessionFile(SqliteStore):
     """A queue store that the node in ``data_dir`` has in its record."""
 
     def __init__(self, data_dir: Path, on_loss: OnLoss, path: Path) -> None:
-        super().__init__(path)
+        super().__init__(path, on_loss=on_loss)
         self._data_dir = data_dir
-        self.on_loss: OnLoss = on_loss
         self.contents: str = MQTT_STORE.contents
         self.expendable: Callable[[str], str] = lambda _key: "records of MQTT sessions or sites"
 
     def open(self) -> None:
         """Open the file, and compare it with the node's record. Raises StoreError."""
-        report_if_missing(self._data_dir, MQTT_STORE, self.path, self.on_loss)
+        report_if_missing(self._data_dir, MQTT_STORE, self.path, self._on_loss)
         super().open()
-        record_opened(self._data_dir, {MQTT_STORE: self}, self.on_loss)
+        record_opened(self._data_dir, {MQTT_STORE: self}, self._on_loss)
 
     def load(self) -> dict[str, bytes]:
         """Return the records, after removing what belonged to damaged ones. Raises StoreError, ``DecodeError``."""
@@ -50,7 +49,7 @@ class SessionFile(SqliteStore):
         orphans = {each: self.load_partition(each).messages for each in self.partitions if each not in used}
         if count := sum(orphans.values()):
             cause = "the record of their session or site was damaged"
-            self.on_loss(DataLoss(place=self.location, what=self.contents, cause=cause, count=count))
+            self._on_loss(DataLoss(place=self.location, what=self.contents, cause=cause, count=count))
             repair.partitions_removed += orphans
         if not repair.is_empty:
             self.commit(repair)

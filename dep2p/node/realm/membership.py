@@ -157,6 +157,8 @@ class MembershipOptions(Struct, frozen=True, kw_only=True):
     is_intermittent: bool = False
     idle: IdleConnections | None = None
     on_loss: Callable[[DataLoss], object] = lambda _loss: None
+    resolve: Callable[[str], PeerId] = PeerId
+    """See `MemberRights.resolve`."""
 
 
 class Membership(LedgerStanding):
@@ -239,7 +241,7 @@ class Membership(LedgerStanding):
         self._announcing: dict[str, Sequence[str]] = {}
         self._on_member: RealmSubscribers[MemberEvent] = RealmSubscribers(self._counts)
         self._on_rights: RealmSubscribers[None] = RealmSubscribers(self._counts)
-        self.rights: MemberRights = MemberRights(identity.peer_id, self)
+        self.rights: MemberRights = MemberRights(identity.peer_id, self, options.resolve)
         self.subscribe_rights(self.rights.changed)
         self.sealer: Sealer = Sealer(options.sealed or SealedNames(), self, rng)
         self.rights.subscribe(self.sealer.keys_changed)

@@ -27,7 +27,7 @@ from dep2p.node.tracing.event_log import TraceLog
 from dep2p.protocols.queues.hosts import HostedQueue
 from dep2p.protocols.queues.names import queue_protocol
 from dep2p.storage.calls import StoreCalls
-from dep2p.storage.losses import OnLoss
+from dep2p.storage.losses import LossRecord
 from dep2p.storage.queue_store import QueueStore, open_and_load
 from dep2p.storage.server_check import ServerStore
 from dep2p.storage.shared_store import OwnedStore, unshared_status
@@ -53,7 +53,7 @@ class NodeQueueStore:
     """The store of a node's queues, and from their first use on its ownership, which has the engine."""
 
     def __init__(
-        self, settings: QueueSettings, data_dir: Path | None, peer: PeerId, fairness: Fairness, on_loss: OnLoss
+        self, settings: QueueSettings, data_dir: Path | None, peer: PeerId, fairness: Fairness, losses: LossRecord
     ) -> None:
         """Raises ``ValueError`` for a malformed store, StoreError without its driver."""
         self.rights: Rights = Rights(settings.access, settings.create)
@@ -66,7 +66,6 @@ class NodeQueueStore:
         self._peer = peer
         self._nursery: trio.Nursery | None = None
         self._log: TraceLog | None = None
-        self._on_loss = on_loss
         self._lost: list[StoreError] = []
         self._is_lost = trio.Event()
         self.hosts: dict[RealmId, Callable[[], list[HostedQueue]]] = {}
@@ -77,21 +76,19 @@ class NodeQueueStore:
         if settings.standby:
             from dep2p.node.queues.broker.ownership import LeasedStoreOwnership
 
-            stores = settings.shared_stores(peer)
+            stores = settings.shared_stores(peer, on_loss=losses.add)
             self._ownership = LeasedStoreOwnership(stores, peer, self._new_engine, settings.defaults, fairness)
         else:
-            self._store = settings.make_store(data_dir)
+            self._store = settings.make_store(data_dir, on_loss=losses.add, on_repaired=losses.withdraw)
             self._calls = StoreCalls(self._store.location)
             if isinstance(self._store, SqliteStore):
-                self.file, self._store.on_loss = self._store, on_loss
+                self.file = self._store
             if "://" in settings.store:
                 self._own_alone()
 
     def _new_engine(self, store: QueueStore, node: "NodeOfEngine") -> "QueueEngine":
         from dep2p.node.queues.broker.engine import QueueEngine
 
-        if isinstance(store, ServerStore):
-            store.rows.damage.on_loss = self._on_loss
         return QueueEngine(
             store,
             defaults=self._settings.defaults,

@@ -185,10 +185,8 @@ class NodeServices:
         self.journal: Journal = Journal(MemoryDeliveryStore(), self.losses.add)
         self.journal.may_accept = outbox == "memory"
         self.queue_store: NodeQueueStore = NodeQueueStore(
-            queues or _queue_settings_for(limits), data_dir, host.peer_id, self.fairness, self.losses.add
+            queues or _queue_settings_for(limits), data_dir, host.peer_id, self.fairness, self.losses
         )
-        if self.queue_store.file is not None:
-            self.queue_store.file.on_repaired = self.losses.withdraw
 
     async def start(self, nursery: trio.Nursery, *, is_leaf: bool) -> None:
         """Start the parts that all realms share, before the first one is joined. Raises StoreError."""
@@ -240,7 +238,6 @@ class NodeServices:
             self.queue_store.rights.set_removed(realm_id, parts.membership.removed())
             self.roster.changed()
 
-        parts.membership.rights.resolve = lambda peer: self.roster.resolve(peer, realm_id)
         follow_removals()
         parts.membership.subscribe_rights(follow_removals)
         node_wide = NodeWideParts(self._host, self._identity, self._limits, self.journal, self._rng)

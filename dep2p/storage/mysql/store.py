@@ -6,6 +6,7 @@ import pymysql
 from pymysql.constants import ER
 
 from dep2p.errors import StoreError, StoreFullError
+from dep2p.storage.losses import OnLoss, log_loss
 from dep2p.storage.mysql.check import check_server
 from dep2p.storage.mysql.connection import MysqlAddress, MysqlConnection, code_of
 from dep2p.storage.mysql.schema import MysqlSchema
@@ -25,10 +26,18 @@ class MysqlStore(SqlStore[MysqlConnection]):
 
     _driver_error = pymysql.Error
 
-    def __init__(self, url: str, *, prefix: str = "dep2p_", is_synced: bool = True, lease_s: float = LEASE_S) -> None:
+    def __init__(
+        self,
+        url: str,
+        *,
+        prefix: str = "dep2p_",
+        is_synced: bool = True,
+        lease_s: float = LEASE_S,
+        on_loss: OnLoss = log_loss,
+    ) -> None:
         self._address = MysqlAddress(url)
         self._schema = MysqlSchema(prefix, without_password(url))
-        super().__init__(self._schema, without_password(url), is_synced=is_synced, lease_s=lease_s)
+        super().__init__(self._schema, without_password(url), is_synced=is_synced, lease_s=lease_s, on_loss=on_loss)
 
     def _connect(self, *, is_first: bool) -> MysqlConnection:
         return MysqlConnection(self._address, self._lease.lease_s, self._timeout_s)

@@ -9,7 +9,7 @@ A `SqliteStore` is in one of these states:
 - *Reading* (`_is_backup`): `reading` has opened a backup, for reads only.
 
 A file with damaged pages is *salvaged*: what can be read is copied to a new file, which takes its place and is opened.
-`on_loss` is told of what is lost.
+``on_loss`` is told of what is lost.
 
 Invariants:
 
@@ -48,7 +48,7 @@ from dep2p.protocols.queues.records import (
     StoreStatistics,
 )
 from dep2p.storage.damage import DEAD, QUEUED, DamageReport, expendable_of_queues
-from dep2p.storage.losses import OnLoss, log_loss
+from dep2p.storage.losses import OnLoss, ignore_loss, log_loss
 from dep2p.storage.queue_store import DAMAGED_META, GAPS_CHANNEL, no_wait
 from dep2p.storage.sequence_check import check_numbers
 from dep2p.storage.sqlite.block_rows import BlockRows, sum_in_blocks
@@ -118,7 +118,14 @@ class SqliteStore:
     """These are set by `open`."""
 
     def __init__(
-        self, path: Path, *, sync: Sync = "always", compress_bytes_min: int = 4_096, reserve_bytes: int = RESERVE_BYTES
+        self,
+        path: Path,
+        *,
+        sync: Sync = "always",
+        compress_bytes_min: int = 4_096,
+        reserve_bytes: int = RESERVE_BYTES,
+        on_loss: OnLoss = log_loss,
+        on_repaired: OnLoss = ignore_loss,
     ) -> None:
         self._reserve_bytes = reserve_bytes
         self.path = path
@@ -145,8 +152,8 @@ class SqliteStore:
         """When to check the free space next."""
         self._commits = self._fsyncs = self._rows = 0
         self.on_wait = no_wait
-        self.on_loss: OnLoss = log_loss
-        self.on_repaired: OnLoss = lambda _loss: None
+        self._on_loss = on_loss
+        self._on_repaired = on_repaired
         self.contents: str = QUEUED
         """The messages, as the report of a loss calls them."""
         self.expendable: Callable[[str], str] = expendable_of_queues
@@ -154,8 +161,8 @@ class SqliteStore:
         self.start: tuple[int, int] | None = None
         """See `Tally.start`."""
         self._is_backup = False
-        self._damage = DamageReport(str(self.path), lambda loss: self.on_loss(loss))
-        self._salvage = FileSalvage(path, lambda loss: self.on_loss(loss))
+        self._damage = DamageReport(str(self.path), on_loss)
+        self._salvage = FileSalvage(path, on_loss)
         self._is_being_copied = False
         self._removal = RowRemoval(self.history.is_watched)
 
@@ -177,7 +184,7 @@ class SqliteStore:
         try:
             self._know_partitions(self._db)
             if loss := self._tally.loss(self._db):
-                self.on_loss(loss)
+                self._on_loss(loss)
             self._reserve = Reserve(self.path, self._db, self._reserve_bytes, lambda error: explain(self.path, error))
         except BaseException as error:
             self._db.close()
@@ -190,7 +197,7 @@ class SqliteStore:
                 self._step_with_room(lambda _db: None, may_spend=True)
         self._tally.begin(self._db)
         self.start, self._is_backup = self._tally.start, False
-        self._deletion = DeletionWatch(self.path, self.contents, lambda loss: self.on_loss(loss))
+        self._deletion = DeletionWatch(self.path, self.contents, self._on_loss)
 
     @contextlib.contextmanager
     def reading(self) -> Generator[None]:
@@ -286,8 +293,8 @@ class SqliteStore:
             raise damaged(self.path, f"the record with the numbers {', '.join(map(str, numbers))[:80]} is damaged")
 
     def withdraw_loss(self, rows: Sequence[MessageRow]) -> None:
-        """Tell `on_repaired` of reported messages that are whole again."""
-        self.on_repaired(self._damage.forget(self.contents, [(row.partition, row.seq) for row in rows]))
+        """Tell ``on_repaired`` of reported messages that are whole again."""
+        self._on_repaired(self._damage.forget(self.contents, [(row.partition, row.seq) for row in rows]))
 
     def _report_damaged_messages(self) -> None:
         found, self._bodies.damaged = self._bodies.damaged, []
@@ -330,7 +337,7 @@ class SqliteStore:
         except sqlite3.Error as error:
             raise explain(self.path, error) from error
         for what, count in lost.items():
-            self.on_loss(DataLoss(place=self.location, what=what, cause="their checksums are wrong", count=count))
+            self._on_loss(DataLoss(place=self.location, what=what, cause="their checksums are wrong", count=count))
         if lost:
             with contextlib.suppress(StoreFullError):  # then the next start skips them again
                 self._step_with_room(lambda db: self._redefine(db, found), may_spend=False)

@@ -126,7 +126,7 @@ async def test_a_host_without_a_lasting_identity_gets_its_name_back_after_a_rest
 @pytest.mark.parametrize("is_announced", [True, False])
 async def test_a_name_follows_a_failover(autojump_clock, tmp_path, monkeypatch, is_announced):
     server = SharedMemory()
-    monkeypatch.setattr(QueueSettings, "shared_stores", lambda _self, peer: MemoryStores(server, peer))
+    monkeypatch.setattr(QueueSettings, "shared_stores", lambda _self, peer, **_options: MemoryStores(server, peer))
     if not is_announced:  # as in dep2p 0.3
         monkeypatch.setattr("dep2p.node.wiring.queue_names.FAILOVER_KIND", "$dep2p/unknown")
     async with shop(tmp_path) as (members, hub, producer, storage):

@@ -6,8 +6,8 @@ from dep2p.storage.sqlite.store import SqliteStore
 
 
 def opened(folder, losses=None):
-    store = SqliteStore(folder / "q", sync="never", reserve_bytes=0)
-    store.on_loss = (lambda loss: pytest.fail(loss.text)) if losses is None else losses.append
+    on_loss = (lambda loss: pytest.fail(loss.text)) if losses is None else losses.append
+    store = SqliteStore(folder / "q", sync="never", reserve_bytes=0, on_loss=on_loss)
     store.open()
     store.history.watch(1)
     store.history.block_items = 100
