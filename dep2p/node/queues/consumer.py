@@ -37,6 +37,10 @@ class Consumer(ABC):
 
     A message that was received is *held* until it is settled, its time is over, or the consumer ends. When the consumer
     ends, or the connection to the queue does, held messages go to others at once.
+
+    Whoever has opened it sets the ``on_…`` functions afterwards. As arguments they would also be called during an
+    opening that may still fail, about a consumer that its owner does not have yet. `receive` cannot return these
+    events either: they must be acted on while the window is full, and nobody receives.
     """
 
     queue: str
