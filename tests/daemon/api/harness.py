@@ -22,6 +22,7 @@ from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.http.listeners import open_tcp, open_unix
 from dep2p.daemon.http.origins import AllowedOrigins
 from dep2p.daemon.http.server import HttpServer
+from dep2p.daemon.owner_token import OwnerToken
 from tests.daemon.api.fake_node import FakeNode, as_node_api
 
 T = TypeVar("T")
@@ -95,13 +96,14 @@ def serving(bounds: ControlBounds | None = None, settings: dict[str, object] | N
         async def run() -> None:
             node = FakeNode()
             async with open_control(as_node_api(node), config, bounds=bounds) as control:
-                server = HttpServer(control.bounds)
-                control.connections = lambda: server.connection_count
+                server = control.servers.local
                 tcp = open_tcp("127.0.0.1:0")
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(server.serve, ControlApp(control), [open_unix(config.socket_path)])
                     nursery.start_soon(
-                        server.serve, AllowedOrigins(ControlApp(control, TOKEN), config.control.origins), [tcp]
+                        server.serve,
+                        AllowedOrigins(ControlApp(control, OwnerToken(TOKEN)), config.control.origins),
+                        [tcp],
                     )
                     http = httpx.Client(
                         transport=httpx.HTTPTransport(uds=str(config.socket_path), verify=False),

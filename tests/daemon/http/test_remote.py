@@ -27,6 +27,7 @@ from dep2p.daemon.http.connection import UPGRADE
 from dep2p.daemon.http.listeners import open_tls
 from dep2p.daemon.http.remote import RemoteControl
 from dep2p.daemon.http.server import HttpServer
+from dep2p.daemon.owner_token import OwnerToken
 from dep2p.daemon.problems import Problem
 from dep2p.host.server_tls import ServerTls
 from dep2p.protocols.control_link.opening import LINK_PATH
@@ -77,7 +78,7 @@ async def world(directory: Path, bounds: ControlBounds = BOUNDS, *, made: bool =
     if made:
         make_certificate(cert, key)
     counts: Counter[str] = Counter()
-    remote = RemoteControl(HttpServer(bounds), ServerTls(cert, key), TOKEN, bounds, counts)
+    remote = RemoteControl(HttpServer(bounds), ServerTls(cert, key), OwnerToken(TOKEN), bounds, counts)
     listener = open_tls("127.0.0.1:0")
     found = World(int(listener.socket.getsockname()[1]), certificate_fingerprint(cert), remote, counts)
 

@@ -12,6 +12,7 @@ from dep2p.base.files.port_file import SECRET_BYTES, PortFile, connect_by_file
 from dep2p.client.tls import TlsTrust
 from dep2p.daemon.http.port_guard import PortGuard
 from dep2p.daemon.http.remote import ControlBounds, RemoteControl
+from dep2p.daemon.owner_token import OwnerToken
 from dep2p.daemon.problems import Problem
 from dep2p.errors import Dep2pError
 
@@ -51,7 +52,7 @@ def test_a_client_insists_on_tls_1_3():
 
 @pytest.mark.parametrize("given", [[], [b""], [b"Bearer "], [b"Bearer secre"], [b"Bearer secret", b"Bearer other"]])
 async def test_the_tls_listener_lets_only_the_whole_token_through(autojump_clock, given):
-    listener = RemoteControl(None, None, "secret", ControlBounds(), Counter())
+    listener = RemoteControl(None, None, OwnerToken("secret"), ControlBounds(), Counter())
     await listener.check({"headers": [(b"authorization", b"Bearer secret")]}, MagicMock())
     with pytest.raises(Problem, match="missing or wrong"):
         await listener.check({"headers": [(b"authorization", each) for each in given]}, MagicMock(block="here"))

@@ -14,6 +14,7 @@ from dep2p.daemon.api.context import open_control
 from dep2p.daemon.api.link.over_realm import CONTROL_STREAM, serve_members
 from dep2p.daemon.api.monitor.drops import drop_findings
 from dep2p.daemon.http.server import HttpServer
+from dep2p.daemon.owner_token import OwnerToken
 from dep2p.daemon.recent_counts import CountKey, Rise
 from dep2p.protocols.control_link.opening import MEMBER_LINK_PATH, MEMBER_TOKEN_HEADER, HttpAnswer, upgrade_request
 from dep2p.testing import open_nodes
@@ -31,7 +32,7 @@ async def two_admins(folder):
     ):
         for each in (desk, site):
             each.config.data_dir.mkdir()
-        app = ControlApp(site, OWNER)
+        app = ControlApp(site, OwnerToken(OWNER))
         yield SimpleNamespace(desk=desk, site=site, app=app, turn_off=serve_members(site, app.link_for))
 
 

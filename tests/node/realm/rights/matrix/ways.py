@@ -23,6 +23,7 @@ from dep2p.daemon.dashboard.logins import DashboardLogins
 from dep2p.daemon.http.client_listeners import ListenerDemands
 from dep2p.daemon.http.connection import PIECES_WRITTEN, UPGRADE
 from dep2p.daemon.nsq.http import HttpCaller, NsqHttp
+from dep2p.daemon.owner_token import OwnerToken
 from dep2p.protocols.capture import wire as history
 from dep2p.protocols.capture.retained_wire import PrepareValue
 from dep2p.protocols.control_link.opening import LINK_PATH, LINK_PROTOCOL
@@ -159,7 +160,7 @@ class HttpWay(TokenWay):
 
     def __init__(self, world):
         super().__init__(world)
-        self.app = ControlApp(world.control, "the owner's token")
+        self.app = ControlApp(world.control, OwnerToken("the owner's token"))
         self.routes = {each.name: each for each in all_routes()}
 
     async def hold_ids(self):
