@@ -46,6 +46,7 @@ from dep2p.node.tracing.event_log import TraceLog
 from dep2p.protocols.delivery.lanes import JOB_LANES, LANE_SPAN, MAIN_LANE, PRECAUTION_LANE, UNASKED_LANE
 from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.protocols.delivery.records import decode_topic_record, encode_topic_record
+from dep2p.protocols.delivery.room import SMALL_SHARE, WARN_FROM
 from dep2p.protocols.delivery.states import MAY_ARRIVE, PATIENCE_S, DeliveryState
 from dep2p.protocols.rights.seal_mark import MARK, MARK_BYTES
 from dep2p.protocols.wire.frame import HEADERS
@@ -158,10 +159,6 @@ class DeliveryOfTopics(TopicSide, Protocol):
         """Return all rooms of the outbox."""
         ...
 
-    def filling_rooms(self) -> list[FillingRoom]:
-        """Return the rooms of the outbox that are half full."""
-        ...
-
 
 class _DirectEntry(LogEntry):
     """An outbox entry for a message with a single receiver. ``receipt`` gives the receiving peer and the lane."""
@@ -236,14 +233,15 @@ class ReliableDelivery:
             sign=node.identity.sign,
             notify_entries=messaging.notify_entries,
             fairness=messaging.fairness,
-            on_untold_gap=lambda peer: self._log.unconfirmed.pursue(peer),
+            on_untold_gap=lambda peer: self.log.unconfirmed.pursue(peer),
         )
         self.context: DeliveryContext = context
         self._watch_handlers = messaging.watch_notify_handlers
         self._sealer = gate.sealer
         self._journal = journal
         self._is_durable = journal.is_durable
-        self._log = MessageLog(context, host, topics)
+        self.log: MessageLog = MessageLog(context, host, topics)
+        """The outbox. For the node's own services."""
         self._items_max, self._bytes_max = limits.delivery_queue_items_max, limits.delivery_queue_bytes_max
         self._small_bytes = min(self._bytes_max, limits.delivery_disk_bytes_max) // 2 - limits.headers_bytes_max
         """A message body below this size always fits into an empty outbox, so its size needs no check."""
@@ -252,13 +250,13 @@ class ReliableDelivery:
         self.counts: Counter[str] = context.counts
         self._encoder = HeaderEncoder(limits)
         self._heads: dict[str, bytes] = {}
-        self._lost = self._log.lost
-        self._sending = self._log.lanes
+        self._lost = self.log.lost
+        self._sending = self.log.lanes
         self.inbound: DeliveryInbound = DeliveryInbound(context, lambda: topics().receiver)
         self._since_yield = 0
         self._takes_now = False
         """Whether `send` may use its fast path without a commit: the outbox is in memory, running and not draining."""
-        self._watchers = self._log.outcomes.watchers
+        self._watchers = self.log.outcomes.watchers
         self._time: Callable[[], float] = trio.current_time
 
     @cached_property
@@ -299,15 +297,15 @@ class ReliableDelivery:
             self.host.remove_stream_handler(self.context.protocol)
             for each in unsubscribe:
                 each()
-            self._log.stop()
+            self.log.stop()
 
     async def _restore(self) -> None:
         if not self._journal.is_durable:
             self.context.ages = MessageAges({}, self.context.note, lambda _off_s: None)
             await trio.lowlevel.checkpoint()
             return
-        for key, inbox in (await restore_log(self._log)).items():
-            self.inbound.restore(key, inbox)
+        for key, inbox in (await restore_log(self.log)).items():
+            self.inbound.windows.restore(key, inbox)
         self._review_clock()
 
     def _review_clock(self) -> None:
@@ -355,16 +353,6 @@ class ReliableDelivery:
             for link in [each.link for each in self._sending.values() if each.link is not None]:
                 await link.flush()
 
-    @property
-    def own_peer(self) -> PeerId:
-        """This node's peer id. Sending to it delivers a message from one program of this node to another."""
-        return self.host.peer_id
-
-    @property
-    def log(self) -> MessageLog:
-        """The outbox. For the node's own services."""
-        return self._log
-
     def trace_to(self, log: TraceLog | None) -> None:
         """Write trace events for received messages to ``log``. None stops the tracing."""
         self.context.trace_log = log
@@ -382,8 +370,8 @@ class ReliableDelivery:
 
     def member_came(self, peer: PeerId) -> None:
         """Retry delivery at once to a member that is online again, since that member might not dial this node."""
-        self._log.unconfirmed.pursue(peer)
-        for sending in self._log.lanes_of(peer):
+        self.log.unconfirmed.pursue(peer)
+        for sending in self.log.lanes_of(peer):
             if sending.link is None:
                 sending.dialer.peer_came()
         self.context.admission.admit()
@@ -391,8 +379,8 @@ class ReliableDelivery:
     def _on_verified(self, connection: Connection) -> None:
         if self.context.ages.is_clock_behind:
             self._review_clock()
-        self._log.unconfirmed.pursue(connection.peer)
-        for sending in self._log.lanes_of(connection.peer):
+        self.log.unconfirmed.pursue(connection.peer)
+        for sending in self.log.lanes_of(connection.peer):
             link = sending.link
             if link is not None and link.connection.is_superseded and link.connection.id != connection.id:
                 # It may have died silently. Unsettled messages are resent on the new one, and deduplicated.
@@ -461,7 +449,7 @@ class ReliableDelivery:
         core.add_now(receipt)
         self.counts["messages_accepted"] += 1
         if self._watchers:
-            self._log.outcomes.notify_watchers(receipt, DeliveryState.CREATED)
+            self.log.outcomes.notify_watchers(receipt, DeliveryState.CREATED)
         if len(core.unsent) >= sending.writer.unsent_for_added:
             sending.added()
         since_yield = self._since_yield = self._since_yield + 1
@@ -474,7 +462,7 @@ class ReliableDelivery:
 
     async def _store(self, entry: SingleEntry, wait: bool) -> None:
         admission = self.context.admission
-        if not admission.lines and self._log.appender.append_direct(entry):
+        if not admission.lines and self.log.appender.append_direct(entry):
             await entry.caller.wait()
         elif wait and entry.lane in admission.lines and self._only_queues(entry):
             await admission.sleep(entry.lane, partial(self._attempt, entry), entry.caller, entry.receipt.name)
@@ -495,10 +483,10 @@ class ReliableDelivery:
 
         ``first_of`` is the lane in whose waiting line the message is first; see `Attempt`.
         """
-        if self._log.appender.append_direct(entry):
+        if self.log.appender.append_direct(entry):
             return None
-        general = _DirectEntry(self._log, entry.receipt)
-        if (full := self._log.appender.attempt_until(entry.receipt.created_s + PATIENCE_S, general, first_of)) is None:
+        general = _DirectEntry(self.log, entry.receipt)
+        if (full := self.log.appender.attempt_until(entry.receipt.created_s + PATIENCE_S, general, first_of)) is None:
             entry.general = general
             entry.caller.wake()
         return full
@@ -516,9 +504,9 @@ class ReliableDelivery:
         check_text(receipt.peer, "the peer")
         if not self._journal.may_accept:
             raise self._journal.lack_of_disk()
-        entry = _DirectEntry(self._log, receipt)
+        entry = _DirectEntry(self.log, receipt)
         entry.called_s = receipt.created_s
-        has_waited = await self._log.appender.append(entry, wait=wait)
+        has_waited = await self.log.appender.append(entry, wait=wait)
         if has_waited:
             self._since_yield = 0
         elif not entry.rows:
@@ -528,7 +516,7 @@ class ReliableDelivery:
     async def flush(self) -> None:
         """Wait until every message accepted so far has been acknowledged, has failed or has expired."""
         self._end_lingers()
-        for sending in self._log.own_lanes():
+        for sending in self.log.own_lanes():
             if not sending.is_for_sleeper:
                 await sending.flush()
         await trio.lowlevel.checkpoint()
@@ -545,12 +533,12 @@ class ReliableDelivery:
 
     def begin_drop(self, message_id: str | None, peer: PeerId | None) -> OutboxDrop:
         """Drop messages like `drop`, but let the caller ask whether they may still arrive. For the daemon."""
-        dropped = OutboxDrop(self._log)
-        lanes = [each for each in self._log.listed_lanes() if peer in (None, each.peer)]
-        if peer in (None, self.own_peer):
+        dropped = OutboxDrop(self.log)
+        lanes = [each for each in self.log.listed_lanes() if peer in (None, each.peer)]
+        if peer in (None, self.host.peer_id):
             self.topics.unaddressed.note_missing()
             if message_id is None:
-                for spare in [each for each in self._log.lanes.values() if each.lane == PRECAUTION_LANE]:
+                for spare in [each for each in self.log.lanes.values() if each.lane == PRECAUTION_LANE]:
                     spare.drop_all(DROPPED)
         if message_id is None:
             self.topics.capture_replacement.give_up(peer)
@@ -602,7 +590,7 @@ class ReliableDelivery:
 
     async def _replay(self, page: list[LostMessage]) -> None:
         """Append lost messages to the outbox again, remove them from the list of losses, and await their commits."""
-        entries = [_ReplayEntry(self._log, each, self.topics.unaddressed) for each in page]
+        entries = [_ReplayEntry(self.log, each, self.topics.unaddressed) for each in page]
         firsts: dict[PeerSender, int] = {}
 
         def hand_over() -> None:
@@ -610,9 +598,9 @@ class ReliableDelivery:
                 self.topics.capture_replacement.replayed(*firsts.popitem())
 
         for entry in entries:
-            if not self._log.appender.try_append(entry):
+            if not self.log.appender.try_append(entry):
                 hand_over()  # before any other task can see those messages
-                await self._log.appender.append(entry)
+                await self.log.appender.append(entry)
             for lane, receipt in entry.kept:
                 if not receipt.head:
                     firsts.setdefault(lane, receipt.number)
@@ -638,7 +626,7 @@ class ReliableDelivery:
         from dep2p.node.delivery.trace_events import TracedStatuses
 
         return TracedStatuses(
-            self._watchers, self._watched, log, lambda each: self._log.lane(each.peer, each.lane).core.epoch
+            self._watchers, self._watched, log, lambda each: self.log.lane(each.peer, each.lane).core.epoch
         )
 
     def backlogs(self) -> list[Backlog]:
@@ -646,7 +634,7 @@ class ReliableDelivery:
         from dep2p.node.delivery.trace_events import member_backlogs
 
         is_reachable = self.context.gate.topology.is_reachable
-        waiting = member_backlogs(self._log.listed_lanes(), is_reachable, self.realm_id)
+        waiting = member_backlogs(self.log.listed_lanes(), is_reachable, self.realm_id)
         return [*waiting, *self.context.dying.backlogs(self.realm_id)]
 
     def _watched(self) -> None:
@@ -658,22 +646,23 @@ class ReliableDelivery:
 
     def outbox(self) -> list[OutboxItem]:
         """List the messages that wait, oldest first for each reader. Of a long backlog, only the start is listed."""
-        sizes = [len(each.core.unsettled) for each in self._log.listed_lanes() if each.core.unsettled]
+        sizes = [len(each.core.unsettled) for each in self.log.listed_lanes() if each.core.unsettled]
         most = 2 * max(self._items_max, _LISTED_MIN)
-        return self._first_of_each(most if sum(sizes) <= most else max(1, most // len(sizes)), self._log.listed_lanes())
+        return self._first_of_each(most if sum(sizes) <= most else max(1, most // len(sizes)), self.log.listed_lanes())
 
     def oldest(self) -> list[OutboxItem]:
         """List the oldest message of each reader that is awaited. For the daemon."""
-        return self._first_of_each(1, [each for each in self._log.listed_lanes() if not each.is_for_sleeper])
+        return self._first_of_each(1, [each for each in self.log.listed_lanes() if not each.is_for_sleeper])
 
     def filling_rooms(self) -> list[FillingRoom]:
-        """Return the rooms of the outbox that are half full. For the daemon."""
-        return self.topics.filling_rooms()
+        """Return the rooms of the outbox that are half full of messages which have waited for a while."""
+        half_full = (each for each in self.topics.rooms() if each.used_bytes > each.room_bytes * WARN_FROM)
+        return [each for each in half_full if sum(size for _, size in each.backlogs) > each.room_bytes * SMALL_SHARE]
 
     def deadly(self) -> list[DeadlyMessage]:
         """List the messages on which their receivers keep ending. For the daemon."""
         now, found = trio.current_time(), list[DeadlyMessage]()
-        for lane in self._log.listed_lanes():
+        for lane in self.log.listed_lanes():
             if crashed := lane.writer.crashes.crashed_on(lane.core.unsettled, now):
                 message = lane.core.unsettled[crashed.number]
                 found.append(DeadlyMessage(message.id, lane.peer, message.topic or message.name, crashed.crashes))
@@ -701,7 +690,7 @@ class ReliableDelivery:
 
     def stats(self) -> DeliveryStats:
         """Return the current numbers of pending messages, lost messages and open links."""
-        sendings = self._log.listed_lanes()
+        sendings = self.log.listed_lanes()
         return DeliveryStats(
             self._journal.is_durable,
             sum(each.backlog for each in sendings),

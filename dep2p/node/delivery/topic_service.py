@@ -15,7 +15,6 @@ from dep2p.base.topic_patterns import has_wildcard, matches
 from dep2p.errors import AccessDeniedError, Dep2pError, NoPeersSubscribedError, NotCapturedError
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders
 from dep2p.gossipsub.topic_names import check_topic_length
-from dep2p.host.interface import ByteStream
 from dep2p.node.delivery.absent.awaited_crowd import AwaitedCrowd
 from dep2p.node.delivery.absent.capture_replacement import CaptureReplacement
 from dep2p.node.delivery.absent.offline_publishes import OfflinePublishes
@@ -75,7 +74,7 @@ def _checked_options(by: Acknowledgement) -> float:
 
 
 class DeliveryTopics:
-    """Reliable publishes in one realm. It implements `DeliveryOfTopics`, and sets itself as `PubSub.reliable`."""
+    """Reliable publishes in one realm. It implements `DeliveryOfTopics`, and registers with pub/sub."""
 
     def __init__(
         self,
@@ -131,7 +130,7 @@ class DeliveryTopics:
         # Pub/sub is built first, also where there is no delivery, and each of the two calls the other.
         pubsub.reliable, pubsub.joined.outcomes = self, self._programs.outcomes
         self._host = delivery.host
-        self._tasks: list[Callable[[], Awaitable[None]]] = []
+        self._upload_parcels: Callable[[], Awaitable[None]] | None = None
         self.unaddressed: OfflinePublishes = self.readers.unaddressed
         self.capture_replacement: CaptureReplacement = self.readers.capture_replacement
         self.crowd: AwaitedCrowd = self.readers.crowd
@@ -141,7 +140,7 @@ class DeliveryTopics:
             from dep2p.node.delivery.forwarding.leaf import LeafUploads
 
             self.uploads = uploads = LeafUploads(log, membership)
-            self._tasks.append(uploads.parcels.run)
+            self._upload_parcels = uploads.parcels.run
         elif not pubsub.hubs.is_leaf:
             self.uploads = MemberRoutes(log, self.readers, pubsub.params.d_hi, lambda: self._mesh_author)
 
@@ -163,19 +162,11 @@ class DeliveryTopics:
 
         return MeshAuthor(self._log, self._mesh)
 
-    async def _accept_mesh(self, stream: ByteStream) -> None:
-        if not self._log.context.start(partial(self._mesh.links.serve, stream)):
-            stream.reset()
-
     @cached_property
     def _parcels(self) -> "ParcelKeeper":
         from dep2p.node.delivery.forwarding.holder import ParcelKeeper
 
         return ParcelKeeper(self._log, self._membership)
-
-    async def _accept_uploads(self, stream: ByteStream) -> None:
-        if not self._log.context.start(partial(self._parcels.serve, stream)):
-            stream.reset()
 
     def parcels(self) -> "ParcelKeeper":
         """See `TopicSide`."""
@@ -209,20 +200,24 @@ class DeliveryTopics:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled. The log and the captures must be running."""
+        context = self._log.context
         self._pubsub.interest.expect_own(self._is_expected)
         try:
             async with trio.open_nursery() as nursery:
                 await nursery.start(self.readers.run, self._undeclared_rows())
                 self.receiver.started.set()
                 if not self._pubsub.hubs.is_leaf:
-                    self._host.set_stream_handler(self._log.context.upload_protocol, self._accept_uploads)
-                    self._host.set_stream_handler(self._log.context.mesh_protocol, self._accept_mesh)
-                for task in self._tasks:
-                    nursery.start_soon(task)
+                    # Each is looked up when a stream comes, since most nodes never load it.
+                    uploads = partial(context.accept, lambda stream: self._parcels.serve(stream))
+                    mesh = partial(context.accept, lambda stream: self._mesh.links.serve(stream))
+                    self._host.set_stream_handler(context.upload_protocol, uploads)
+                    self._host.set_stream_handler(context.mesh_protocol, mesh)
+                if self._upload_parcels is not None:
+                    nursery.start_soon(self._upload_parcels)
                 task_status.started()
         finally:
-            self._host.remove_stream_handler(self._log.context.upload_protocol)
-            self._host.remove_stream_handler(self._log.context.mesh_protocol)
+            self._host.remove_stream_handler(context.upload_protocol)
+            self._host.remove_stream_handler(context.mesh_protocol)
 
     async def drain(self) -> None:
         """Prepare for shutdown: store the known subscribers and the seats, and finish the uploads to holders.
@@ -264,10 +259,6 @@ class DeliveryTopics:
     def rooms(self) -> list[FillingRoom]:
         """See `DeliveryOfTopics`."""
         return self.readers.eviction.rooms()
-
-    def filling_rooms(self) -> list[FillingRoom]:
-        """See `DeliveryOfTopics`."""
-        return self.readers.eviction.filling_rooms()
 
     # Programs
 

@@ -76,7 +76,7 @@ def member_backlogs(
     """Yield what each lane has of this node's own messages, also on disk. A holder's copies count at their authors."""
     now_s = trio.current_time()
     for lane in lanes:
-        oldest = next(iter(lane.core.unsettled.values()), None)
+        oldest = lane.core.oldest
         if oldest is not None and is_of_author(lane.lane) and lane.lane != UNASKED_LANE:
             state: BacklogState = "unhandled" if is_reachable(lane.peer) else "absent"
             name = "" if oldest.topic else oldest.name

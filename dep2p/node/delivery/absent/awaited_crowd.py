@@ -30,8 +30,7 @@ class AwaitedCrowd:
 
     def restore(self) -> None:
         """Load the members of the last run."""
-        stored = ((key, value) for key, value in self._context.notes.items() if key.startswith(_NOTE))
-        self._firsts = {PeerId(key.removeprefix(_NOTE)): msgpack.decode(value, type=int) for key, value in stored}
+        self._firsts = {PeerId(member): first for member, first in self._context.notes_under(_NOTE, int).items()}
 
     def _forget_returned(self) -> None:
         if self._version != self._absent.version:
@@ -56,9 +55,8 @@ class AwaitedCrowd:
 
     def listed(self) -> list[OutboxItem]:
         """Return the oldest pending copy, which stands for all."""
-        if not (backlog := self.backlog) or not (unsettled := self._absent.lane.core.unsettled):
+        if not (backlog := self.backlog) or (first := self._absent.lane.core.oldest) is None:
             return []
-        first = next(iter(unsettled.values()))
         size_bytes, age_s = len(decode_topic_record(first.body).data), trio.current_time() - first.created_s
         why = f"its subscribers are offline, and share one copy ({len(self._firsts):,} are awaited)"
         return [

@@ -44,7 +44,7 @@ class _Search(Struct):
 
 
 def _oldest_s(lane: PeerSender) -> float:
-    first = next(iter(lane.core.unsettled.values()), None)
+    first = lane.core.oldest
     return -math.inf if first is None else first.created_s
 
 
@@ -161,13 +161,4 @@ class Eviction:
             FillingRoom("outbox", bounds.used_bytes, bounds.capacity_bytes, own.most_common()),
             FillingRoom("shared", shared_bytes, bounds.part_bytes, shared.most_common()),
             FillingRoom("holder", bounds.held_bytes(), bounds.part_bytes, held.most_common()),
-        ]
-
-    def filling_rooms(self) -> list[FillingRoom]:
-        """Return the rooms that are half full of messages which have waited for a while."""
-        return [
-            each
-            for each in self.rooms()
-            if each.used_bytes > each.room_bytes * WARN_FROM
-            and sum(size for _peer, size in each.backlogs) > each.room_bytes * SMALL_SHARE
         ]

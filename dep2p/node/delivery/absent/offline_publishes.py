@@ -111,7 +111,7 @@ class OfflinePublishes:
         if (stored := self._context.notes.get(_NOTE)) is not None:
             self._period = msgpack.decode(stored, type=_Period)
             return
-        first = next(iter(self._lane(UNASKED_LANE).core.unsettled.values()), None)
+        first = self._lane(UNASKED_LANE).core.oldest
         if (
             first is not None
             and not self._known.directory.members

@@ -86,7 +86,7 @@ class SpareCopies:
     def bringing_s(self, peer: PeerId, pattern: str) -> float:
         """Return the age of the oldest message that is on its way to a member's capture; 0 if there is none."""
         lanes = [each for each in self._log.lanes_of(peer) if is_of_subscribers(each.lane)]
-        firsts = [first for each in lanes if (first := next(iter(each.core.unsettled.values()), None)) is not None]
+        firsts = [first for each in lanes if (first := each.core.oldest) is not None]
         captured = [each for each in firsts if matches(pattern, each.topic)]
         moving = [each.created_s for each in captured if each.state is not DeliveryState.DELIVERED]
         return trio.current_time() - min(moving) if moving else 0.0
@@ -125,5 +125,5 @@ class SpareCopies:
 
 
 def _is_beyond(lane: PeerSender, seqno: bytes) -> bool:
-    first = next(iter(lane.core.unsettled.values()), None)
+    first = lane.core.oldest
     return not lane.tail.items if first is None else decode_topic_record(first.body).seqno > seqno

@@ -74,11 +74,7 @@ class AbsentReaders:
 
     def restore(self) -> None:
         """Load the absences of the last run."""
-        stored = [
-            (msgpack.decode(value, type=int), PeerId(key.removeprefix(_NOTE)))
-            for key, value in self._context.notes.items()
-            if key.startswith(_NOTE)
-        ]
+        stored = [(first, PeerId(member)) for member, first in self._context.notes_under(_NOTE, int).items()]
         self.firsts.update((member, first) for first, member in sorted(stored))
         self._highest_first = max(self.firsts.values(), default=0)
         last = max((each.last_topic_number for each in self._log.lanes_of(ReaderPool.ABSENT)), default=0)
@@ -153,7 +149,7 @@ class AbsentReaders:
 
     def backlogs(self) -> Iterator[Backlog]:
         """Yield, for a trace, each member's share. Its age is that of the oldest copy, or at most its absence."""
-        if not self.firsts or (oldest := next(iter(self.lane.core.unsettled.values()), None)) is None:
+        if not self.firsts or (oldest := self.lane.core.oldest) is None:
             return
         age_s, now_s = trio.current_time() - oldest.created_s, self._context.ages.now_s()
         for member in self.firsts:

@@ -62,9 +62,9 @@ class VanishedReaders:
     async def run(self) -> None:
         """Forget old absences, and delete the copies that no recent one needs, until cancelled."""
         # Nothing says what an interrupted backfill had copied, and a gap must never count too few.
-        for key, value in [each for each in self._context.notes.items() if each[0].startswith(_OWED_NOTE)]:
-            if (member := PeerId(key.removeprefix(_OWED_NOTE))) not in self._owed:
-                self._tell_gaps(member, msgpack.decode(value, type=list[OwedMessages]))
+        for member, owed in self._context.notes_under(_OWED_NOTE, list[OwedMessages]).items():
+            if member not in self._owed:
+                self._tell_gaps(PeerId(member), owed)
         while True:
             self._has_absences = trio.Event()
             now_s = self._context.ages.now_s()
@@ -88,8 +88,7 @@ class VanishedReaders:
         """Whether a new message for these readers gets a spare copy."""
         if not self.absences.has_any_since(rows, self._context.ages.now_s() - _KEPT_S):
             return False
-        lane = self.lane
-        return lane.size_bytes + lane.tail.size_bytes <= self._context.limits.delivery_queue_bytes_max * _KEPT_SHARE
+        return self.lane.backlog_bytes <= self._context.limits.delivery_queue_bytes_max * _KEPT_SHARE
 
     def served_groups(self, topic: str, rows: Collection[ReaderRow]) -> tuple[bytes, ...]:
         """Return the keys of the vanished workers' groups that are not among ``rows``, since another has the job."""

@@ -39,7 +39,7 @@ class Handover:
 
     def want(self, lane: PeerSender) -> None:
         """Note that a lane needs a holder."""
-        first = next(iter(lane.core.unsettled.values()), None)
+        first = lane.core.oldest
         if first is not None and self._topics.get(lane) != first.topic:
             self._topics[lane] = first.topic
             if (holder := self.holder()) is None or not self._may_hold(holder.peer, first.topic):
@@ -75,11 +75,11 @@ class Handover:
         return not self.parcels.has_stalled(lane)
 
     def _is_first_held(self, state: UploadedLane) -> bool:
-        return (first := state.first) is not None and first.number <= (state.held or 0)
+        return (first := state.lane.core.oldest) is not None and first.number <= (state.held or 0)
 
     def _is_first_going_to_relay(self, state: UploadedLane) -> bool:
         """Whether a lane's oldest message is being uploaded to the member that relays the connection to its reader."""
-        upload, first = state.upload, state.first
+        upload, first = state.upload, state.lane.core.oldest
         is_running = upload is not None and upload.error is None and upload.peer == self._relay_to(state.lane)
         return is_running and first is not None and first.number <= state.upload_until
 

@@ -42,7 +42,7 @@ class LeafUploads:
     def _state(self, lane: PeerSender) -> UploadedLane:
         is_new, state = not self.parcels.has(lane), self.parcels.state(lane)
         is_untried = is_new and lane.link is None
-        if is_untried and (first := state.first) is not None and first.is_restored:
+        if is_untried and (first := state.lane.core.oldest) is not None and first.is_restored:
             lane.pause_expiry(STALL_S)
         return state
 
@@ -60,7 +60,8 @@ class LeafUploads:
     def added(self, lane: PeerSender) -> None:
         """Schedule the upload of a lane's new messages to the hub, unless the hub is the only reader so far."""
         if lane.link is None:
-            first = self._state(lane).first
+            self._state(lane)  # its first use may pause the expiry of a restored lane
+            first = lane.core.oldest
             if not self._is_forwarding and first is not None:  # new messages must not wait behind earlier runs
                 self._is_forwarding = bool(run_of(first.head, first.body))
         if self._is_forwarding:

@@ -45,11 +45,6 @@ class UploadedLane:
         self._log = log
         self._outcomes = RunOutcomes()
 
-    @property
-    def first(self) -> Receipt | None:
-        """The lane's oldest unacknowledged message in memory."""
-        return next(iter(self.lane.core.unsettled.values()), None)
-
     async def checked(self, run: bytes, number: int) -> int:
         """Check the last message that a holder says it has: return ``number`` if this lane has that message, else 0.
 

@@ -146,7 +146,7 @@ class ParcelUploads:
         state = self.state(lane)
         state.progress_s = trio.current_time()
         lane.receiver.is_forwarded = not (state.is_absent or self._is_direct(state))
-        while (first := state.first) is not None and not self._is_direct(state):
+        while (first := state.lane.core.oldest) is not None and not self._is_direct(state):
             is_held, now = first.number <= (state.held or 0), trio.current_time()
             stall_s = state.progress_s + self._topology.timeout_s(STALL_S, 8)
             only_author_reaches = state.is_absent and self._log.is_connected(lane.peer)
@@ -163,7 +163,7 @@ class ParcelUploads:
         lane.receiver.is_forwarded &= first is None
 
     def _is_direct(self, state: UploadedLane) -> bool:
-        first, holder = state.first, self._choice.holder()
+        first, holder = state.lane.core.oldest, self._choice.holder()
         if first is None or trio.current_time() < state.direct_until_s or self._failures:
             return True
         if holder is None:
@@ -301,7 +301,7 @@ class ParcelUploads:
 
         The holder may already have part of the lane, or a cursor that confirms messages which are listed as lost.
         """
-        first = state.first
+        first = state.lane.core.oldest
         if state.held is None and not self._context.gaps.has(state.lane.peer):
             if not (state.lane.backlog if first is None else first.tries or first.is_restored):
                 state.held = 0
@@ -328,7 +328,7 @@ class ParcelUploads:
             else:
                 if state not in asked:
                     state.refusals = 0
-                if (first := state.first) is not None and first.number > (state.held or 0):
+                if (first := state.lane.core.oldest) is not None and first.number > (state.held or 0):
                     state.progress_s = trio.current_time()
                 held = last[state] if state in last else await state.checked(*report.held or (b"", 0))
                 is_valid = link.link.error is None and (state in asked or state.held is not None)

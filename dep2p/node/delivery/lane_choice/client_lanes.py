@@ -113,13 +113,13 @@ class ClientLanes:
         return any(row.kind in (ReaderKind.PROGRAM, ReaderKind.SESSIONS) for row in rows_of_topic(listing.rows, topic))
 
     def _is_jammed(self, lane: PeerSender) -> bool:
-        size_bytes = lane.size_bytes + lane.tail.size_bytes
+        size_bytes = lane.backlog_bytes
         if size_bytes > _BURST_BYTES:
             return True
         is_large = size_bytes > _JAM_BYTES
         if not is_large and lane.backlog < _JAM_ITEMS:
             return False
-        first = next(iter(lane.core.unsettled.values()), None)
+        first = lane.core.oldest
         is_old = bool(lane.tail.items) if first is None else trio.current_time() - first.created_s > _JAM_S
         return is_old and (is_large or lane.backlog > _ITEMS_PER_CLIENT * len(self._senders_of(lane).clients))
 

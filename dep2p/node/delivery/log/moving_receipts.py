@@ -146,7 +146,7 @@ class MovingReceipts:
     def moved(self, original: Receipt, copy: Receipt) -> None:
         """Make a message's moving receipt wait for ``copy``, and take on that copy's receiver and id."""
         if (found := self._by_part.get(original.id)) is not None and found.id == original.id and not found.has_ended:
-            found.peer, found.lane, found.number = copy.peer, copy.lane, copy.number
+            _take_place(found, copy)
         self.copied(original, copy)
 
     def released(self, original: Receipt) -> None:

@@ -118,7 +118,7 @@ class MeshAuthor:
     def carries(self, lane: PeerSender) -> bool:
         """Whether the mesh is delivering a lane's oldest pending message, so that the lane needs no link of its own."""
         state = self._state(lane)
-        return state is not None and (first := state.first) is not None and first.number in state.numbers
+        return state is not None and (first := state.lane.core.oldest) is not None and first.number in state.numbers
 
     def is_sending(self, lane: PeerSender) -> bool:
         """Whether shutdown should wait for a lane: it uses the mesh, and a parcel is due soon or was only just sent."""
@@ -135,7 +135,7 @@ class MeshAuthor:
         """Wait while the mesh delivers a lane's messages. If confirmations stall, take the lane off the mesh."""
         if (state := self._state(lane)) is None:
             return
-        while (first := state.first) is not None and first.number in state.numbers:
+        while (first := state.lane.core.oldest) is not None and first.number in state.numbers:
             lane.receiver.is_forwarded, now = True, trio.current_time()
             patience_s = self._context.gate.topology.timeout_s(_STALL_S, 16) + len(first.body) / _BYTES_PER_S
             if now >= state.progress_s + patience_s:

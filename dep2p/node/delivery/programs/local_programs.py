@@ -32,7 +32,7 @@ class LocalPrograms:
         self.filters: ProgramFilters = ProgramFilters(context, verdicts.on_filter_gone)
         self.gaps: ProgramGaps = ProgramGaps(self.seats, self.filters, pubsub.logged)
         self.endings: ProgramEndings = ProgramEndings(self.seats, self.filters, pubsub)
-        self.intake: ProgramIntake = ProgramIntake(log, pubsub, self.seats, verdicts)
+        self.intake: ProgramIntake = ProgramIntake(context, pubsub, self.seats, verdicts)
         self.outcomes: ProgramOutcomes = ProgramOutcomes(
             opened=self._opened,
             closed=self._closed,

@@ -104,9 +104,8 @@ class KnownReaders:
 
     def restore(self) -> None:
         """Load the members' stored readers after a restart."""
-        for key, value in self._context.notes.items():
-            if key.startswith(_NOTE):
-                self.directory.set(PeerId(key.removeprefix(_NOTE)), msgpack.decode(value, type=MemberReaders))
+        for member, listing in self._context.notes_under(_NOTE, MemberReaders).items():
+            self.directory.set(PeerId(member), listing)
         gone = (member for member, each in self.directory.members.items() if each.is_gone)
         self._gone_since_s = dict.fromkeys(gone, trio.current_time())
 

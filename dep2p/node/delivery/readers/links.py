@@ -102,7 +102,7 @@ class ReaderLinks:
             self._gate.subscribe_unverified(self._on_unverified),
             self._topology.subscribe(self._on_topology),
         )
-        self._host.set_stream_handler(self._protocol, self._accept)
+        self._host.set_stream_handler(self._protocol, partial(self._context.accept, self._serve))
         try:
             self._review_all()
             task_status.started()
@@ -221,10 +221,6 @@ class ReaderLinks:
         link.start()
         self._review(peer)
         await link.run()
-
-    async def _accept(self, stream: ByteStream) -> None:
-        if not self._context.start(partial(self._serve, stream)):
-            stream.reset()
 
     async def _serve(self, stream: ByteStream) -> None:
         link = self._make_link(stream)

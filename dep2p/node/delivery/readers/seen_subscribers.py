@@ -75,14 +75,12 @@ class SeenSubscribers:
     def restore(self) -> None:
         """Load the subscribers of the last run."""
         now = trio.current_time()
-        for key, value in self._context.notes.items():
-            if key.startswith(_NOTE):
-                peer = PeerId(key.removeprefix(_NOTE))
-                reader = self.stored[peer] = msgpack.decode(value, type=SeenSubscriber)
-                self._due[peer] = None
-                self._interest.restore(peer, reader.names, now - self.away_s(reader))
-                if self._membership.topology.is_reachable(peer):
-                    self._interest.peer_up(peer, now)
+        for name, reader in self._context.notes_under(_NOTE, SeenSubscriber).items():
+            peer = PeerId(name)
+            self.stored[peer], self._due[peer] = reader, None
+            self._interest.restore(peer, reader.names, now - self.away_s(reader))
+            if self._membership.topology.is_reachable(peer):
+                self._interest.peer_up(peer, now)
 
     async def run(
         self, on_saved: Callable[[], None], *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED

@@ -13,7 +13,6 @@ from dep2p.protocols.delivery.lanes import LINKS_MAX, lane_key
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.delivery.unconfirmed import PlacesAsked, PlacesHandled, SentPlace
 from dep2p.protocols.wire.payload import PayloadReader
-from dep2p.storage.delivery_store import InboxRow
 from dep2p.types import PeerId
 
 _LINKS_PER_LANE_MAX: Final = 2
@@ -33,10 +32,6 @@ class DeliveryInbound:
     def topics(self) -> ArrivalReader:
         """The receiver of publishes, which is made after this object."""
         return self._topics()
-
-    def restore(self, key: str, row: InboxRow) -> None:
-        """Restore a lane's window from an earlier run."""
-        self.windows.restore(key, row)
 
     def _all(self) -> list[ReceiveLink]:
         return [each for links in self._receiving.values() for each in links]

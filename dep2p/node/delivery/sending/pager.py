@@ -89,7 +89,7 @@ class LanePager:
     def _may_pass_program(self) -> bool:
         """Whether the window may grow, because one slow program's messages could fill it and block other readers."""
         lane = self._lane
-        first = next(iter(lane.core.unsettled.values()), None)
+        first = lane.core.oldest
         waits_for_programs = lane.lane in TOPIC_LANES or lane.lane in PROGRAM_LANES or lane.lane == PARCEL_LANES[0]
         if first is None or not (waits_for_programs and lane.receiver.has_answered):
             return False

@@ -283,7 +283,7 @@ class PeerSender:
         """Wait until all current messages, or those below ``end``, have reached a final state, or the node stops."""
         core, end = self.core, end or self.core.next_number
         while self._context.nursery is not None:
-            first = next(iter(core.unsettled.values()), None)
+            first = core.oldest
             if (core.paged_from if first is None else first.number) >= end:
                 return
             await (self.came.wait() if first is None else first.until_ended())

@@ -42,7 +42,7 @@ def test_a_spare_message_is_dropped_when_its_member_goes_offline():
 
 async def test_only_a_captured_message_that_has_not_arrived_is_on_its_way(autojump_clock):
     def lane(*pending, number=TOPIC_LANES[0]):
-        return Mock(lane=number, core=Mock(unsettled=dict(enumerate(pending))))
+        return Mock(lane=number, core=Mock(oldest=next(iter(pending), None)))
 
     now, log = trio.current_time(), Mock()
     spare = SpareCopies(log, Mock(), Mock())
