@@ -87,7 +87,7 @@ async def test_a_body_is_stored_once_for_all_seats_and_leaves_memory(fleet):
         await publish(fleet, sent)
         await read(fast, 1)
         assert 500_000 < store.used_bytes - before < 700_000
-        assert node.delivery().topics.parts.programs._table.memory_bytes == 0
+        assert node.delivery().topics._programs.seats.table.memory_bytes == 0
         assert await read(slow, 5) == await read(other, 5) == sent
         assert store.used_bytes - before < 50_000
 
@@ -118,7 +118,7 @@ async def test_a_seat_is_stored_when_the_disk_has_room_again(fleet):
         with full_disk(node):
             await publish(fleet, SENT[:3])
             await read(fast, 10)
-        table = node.delivery().topics.parts.programs._table
+        table = node.delivery().topics._programs.seats.table
         assert table.memory_bytes > 0
         await trio.sleep(6)
         assert table.memory_bytes == 0
