@@ -164,7 +164,9 @@ class RealmReaders:
         end = self._membership.subscribe(self._on_member)
         try:
             async with trio.open_nursery() as nursery:
-                self._own_table = OwnTable(self._seats, self.known, self._pubsub.joined, self._captures, undeclared)
+                self._own_table = OwnTable(
+                    self._log.context, self._seats, self.known, self._pubsub.joined, self._captures, undeclared
+                )
                 nursery.start_soon(self._own_table.run)
                 await nursery.start(self.known.run)
                 await nursery.start(self._links.run)
