@@ -171,9 +171,6 @@ class _DirectEntry(LogEntry):
     def lanes(self) -> list[PeerSender]:
         return [self._log.lane(self._receipt.peer, self._receipt.lane)]
 
-    def may_skip(self, lane: PeerSender) -> bool:
-        return False
-
     def write(self, lanes: Sequence[PeerSender]) -> list[Receipt]:
         return [self._receipt]
 

@@ -108,6 +108,7 @@ class DeliveryTopics:
         self.seen: SeenSubscribers = self.readers.seen
         self.discovery: ReaderDiscovery = self.readers.discovery
         self._known = self.readers.known
+        self.is_up: Callable[[PeerId], bool] = self._known.is_up
         self._finder = self.readers.finder
         self.parts: PublisherParts = PublisherParts(
             self._rights.own,
@@ -171,10 +172,6 @@ class DeliveryTopics:
     def parcels(self) -> "ParcelKeeper":
         """See `TopicSide`."""
         return self._parcels
-
-    def is_up(self, member: PeerId) -> bool:
-        """See `TopicSide`."""
-        return self._known.is_up(member)
 
     def jobs_confirmed(self, lane: PeerSender, jobs: list[Receipt]) -> None:
         """See `TopicSide`."""

@@ -28,8 +28,8 @@ class Handover:
     may have readers' cursors for this node.
     """
 
-    def __init__(self, log: MessageLog, is_wanted: Callable[[PeerSender], bool]) -> None:
-        self._is_wanted = is_wanted
+    def __init__(self, log: MessageLog, needs_holder: Callable[[PeerSender], bool]) -> None:
+        self.needs_holder: Callable[[PeerSender], bool] = needs_holder
         self.parcels: ParcelUploads = ParcelUploads(log, self)
         self._context = log.context
         self._gate = log.context.gate
@@ -97,10 +97,6 @@ class Handover:
     def is_holder_expected(self) -> bool:
         """Return False: a full member never delays dialing a reader in order to wait for a holder."""
         return False
-
-    def needs_holder(self, lane: PeerSender) -> bool:
-        """Whether a lane that was queued for upload still needs the holder, as the callback ``is_wanted`` decides."""
-        return self._is_wanted(lane)
 
     def review(self) -> None:
         """Choose as holder the member that has the right to read the most topics of the waiting lanes."""

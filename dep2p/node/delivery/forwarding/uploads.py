@@ -52,7 +52,7 @@ class HolderChoice(Protocol):
         """Whether a holder is expected to connect soon, so that lanes should wait instead of dialing their readers."""
         ...
 
-    def needs_holder(self, lane: PeerSender) -> bool:
+    def needs_holder(self, lane: PeerSender, /) -> bool:
         """Whether a lane that was queued for upload still needs the holder; its reader may have reconnected."""
         ...
 

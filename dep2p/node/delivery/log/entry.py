@@ -57,9 +57,9 @@ class LogEntry(ABC):
     def lanes(self) -> list[PeerSender]:
         """Return the lanes that the message must enter. The result may change while the message waits for room."""
 
-    @abstractmethod
     def may_skip(self, lane: PeerSender) -> bool:
         """Whether to give up on this lane's reader if there is no room, instead of making the caller wait."""
+        return False
 
     def is_dispensable(self, lane: PeerSender) -> bool:
         """Whether the reader is among those that lose messages first when space runs short."""

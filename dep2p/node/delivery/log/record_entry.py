@@ -73,8 +73,5 @@ class MovedEntry(LogEntry):
     def lanes(self) -> list[PeerSender]:
         return [self._target]
 
-    def may_skip(self, lane: PeerSender) -> bool:
-        return False
-
     def write(self, lanes: Sequence[PeerSender]) -> list[Receipt]:
         return [copy_of_receipt(self.original, self._target.peer, self._target.lane, encode_topic_record(self._record))]

@@ -49,7 +49,7 @@ class TopicSide(Protocol):
         """Return the parcels that this node holds for other authors."""
         ...
 
-    def is_up(self, member: PeerId) -> bool:
+    def is_up(self, member: PeerId, /) -> bool:
         """Whether a member that has readers is online, also if it has no connection to this node."""
         ...
 
