@@ -72,6 +72,6 @@ def _rename_package(tree, name):
     for folder in (package, tree / "protocols", tree / "gossipsub"):
         for path in folder.rglob("*.py"):
             pattern = _MODULE_NAME if path.parent.name in ("loading", "aliases") else None
-            text = _STREAM_ERROR.sub(r"from dep2p.stream_errors import as_stream_error\n\1", path.read_text())
+            text = _STREAM_ERROR.sub(rf"from {name}.stream_errors import as_stream_error\n\1", path.read_text())
             text = _IMPORT.sub(rf"\1{name}", _OWN_REMOVAL.sub(_moved_import, text))
             path.write_text(pattern.sub(rf"\1{name}", text) if pattern else text)
