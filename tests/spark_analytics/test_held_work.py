@@ -59,6 +59,22 @@ def test_a_polling_script_and_a_deploy_raise_no_warning(tmp_path):
     assert warnings_of(report) == []
 
 
+def test_an_order_that_only_a_script_has_left_unread_is_not_lost(tmp_path):
+    async def scenario(members, _programs):
+        await members.start("shop")
+        await members.start("office", reads=True)
+        bakery = await members.start("bakery")
+        await trio.sleep(10)
+        async with bakery.subscribe("orders", keep_seat=False) as orders:
+            await trio.sleep(1)
+            await members.order(3, 0)
+            await anext(orders)
+        await trio.sleep(120)
+
+    handled, report = report_of(tmp_path, scenario)
+    assert handled["office"] == 3 and warnings_of(report) == []
+
+
 def durable_readers(trouble):
     """The handler at office has ``trouble`` from the sixth order on. That at bakery starts late, and is slow."""
 

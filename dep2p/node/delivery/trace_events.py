@@ -85,7 +85,7 @@ def member_backlogs(
 
 def _word_for(message: Receipt, state: DeliveryState) -> str | None:
     word = _STATES.get(state)
-    if word == "failed" and message.reason == PASSED_ON:
+    if word == "failed" and (message.reason == PASSED_ON or message.is_left_to_other_readers):
         return "passed_on"
     return "left_to_repair" if message.is_spare and word in ("failed", "expired") else word
 

@@ -38,8 +38,8 @@ from dep2p.protocols.delivery.lanes import (
     has_link,
 )
 from dep2p.protocols.delivery.lost import LostMessage
-from dep2p.protocols.delivery.records import NOT_CAPTURED, PASSED_ON, decode_topic_record
-from dep2p.protocols.delivery.states import ENDS, SCRIPT_ENDED, DeliveryState
+from dep2p.protocols.delivery.records import NOT_CAPTURED, PASSED_ON
+from dep2p.protocols.delivery.states import ENDS, DeliveryState
 
 DROPPED: Final = "dropped by request"
 _MISSED_BY_SLEEPER: Final = "messages_left_to_gap"
@@ -201,10 +201,8 @@ def _harmless_end(message: Receipt) -> str:
         return "parcels_left_to_author"  # which keeps its messages until the reader has confirmed them
     if message.flags & EXPENDABLE:
         return "messages_dropped_lagging"
-    if message.reason.endswith(SCRIPT_ENDED) and not message.head:
-        record = decode_topic_record(message.body)
-        if record.sent_to or record.group is not None:  # other members, or a group, have their own copies
-            return "messages_passed_on"
+    if message.is_left_to_other_readers:
+        return "messages_passed_on"
     if message.flags & FOR_SLEEPER and not message.was_refused:
         return _MISSED_BY_SLEEPER
     return "messages_left_to_repair" if message.is_spare else ""
