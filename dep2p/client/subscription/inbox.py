@@ -130,9 +130,9 @@ class SubscriptionInbox:
     async def confirm_within_batch(self, clock: Callable[[], float]) -> None:
         """Confirm before the program gets its next message, on which it may hang or die."""
         assert self.confirmer is not None
-        if not self.confirmer.tell_progress():
+        if not self.confirmer.tell_progress():  # it could not be written at once
             await self.confirmer.confirm()
-        elif (now := clock()) >= self._turn_at_s or self._transport.is_embedded:  # whose node needs the turn
+        elif (now := clock()) >= self._turn_at_s or self._transport.is_embedded:  # its node shares this event loop
             self._turn_at_s = now + _TURN_S
             await anyio.lowlevel.checkpoint()
 

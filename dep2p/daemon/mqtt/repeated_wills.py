@@ -30,7 +30,7 @@ class RepeatedWills:
         self._overwritten: FIFOCache[tuple[str, bytes], bool] = FIFOCache(_OVERWRITTEN_MAX)
         """Each site and topic with a retained message that has come after some wills of that site were released."""
 
-    def take(self, arrival: Arrival, message: MqttMessage) -> bool:
+    def lets_through(self, arrival: Arrival, message: MqttMessage) -> bool:
         """Record a message, and return whether the sessions get it: False for a will that they get in another way."""
         will_id = will_id_of(arrival.message.headers)
         if will_id and arrival.is_from_client:

@@ -17,7 +17,7 @@ from dep2p.node.delivery.arrival import Arrival
 from dep2p.node.history.capture.last_values import stamp_of
 from dep2p.node.history.retained.keepers import ValueNews
 from dep2p.node.history.retained.service import RetainedValues
-from dep2p.node.history.retained.site_tags import is_in_place_of, is_in_update, leaves_out, lists_sites
+from dep2p.node.history.retained.site_tags import is_in_place_of, is_in_update, is_not_logged_for, lists_sites
 from dep2p.protocols.mqtt.broker import MqttBroker
 from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.protocols.mqtt.reasons import MqttError
@@ -97,7 +97,7 @@ class SiteValues:
         headers, author = arrival.message.headers, arrival.author
         if OwnHeader.RETAIN not in headers.own or not arrival.is_from_client or author == self._own:
             return False
-        return not (is_in_update(headers, self._own) or leaves_out(headers, author, self._own))
+        return not (is_in_update(headers, self._own) or is_not_logged_for(headers, author, self._own))
 
     def take_message(self, route: TopicRoute, message: StampedMessage, now: float) -> None:
         """Pass a retained message through the door. Settle the door after the last one of a batch."""
@@ -144,7 +144,7 @@ class SiteValues:
 
     def _is_logged_for_here(self, headers: MessageHeaders, author: PeerId) -> bool:
         if lists_sites(headers, author):
-            return not leaves_out(headers, author, self._own)
+            return not is_not_logged_for(headers, author, self._own)
         return author in self._sites and comes_by_link(headers)
 
     def _lost_site(self, headers: MessageHeaders) -> MqttSite | None:

@@ -83,7 +83,7 @@ class TakenMessages:
 
     # Taking
 
-    def take_from_client(self, arrival: Arrival, *, is_stored: bool) -> bool:
+    def record_if_new_from_client(self, arrival: Arrival, *, is_stored: bool) -> bool:
         """Record an MQTT client's message, and return whether it is new. ``is_stored``: a session stores it."""
         is_new_in_lane = self._advance(arrival, is_stored=is_stored)
         if OwnHeader.LOGGED_FOR not in arrival.message.headers.own:  # gossip does not carry it
@@ -91,7 +91,7 @@ class TakenMessages:
         self.remember(arrival.message.id, "")
         return is_new_in_lane and arrival.message.id not in self._by_gossip
 
-    def take_job(self, arrival: Arrival) -> bool:
+    def record_if_new_job(self, arrival: Arrival) -> bool:
         """Record a job of a shared subscription, and return whether it is new. A repeat gets its earlier refusal."""
         if self._advance(arrival, is_stored=True):
             return True
@@ -99,7 +99,7 @@ class TakenMessages:
             arrival.refusal = BACKLOG_FULL
         return False
 
-    def take_from_program(self, arrival: Arrival, *, is_stored: bool) -> bool:
+    def record_if_new_from_program(self, arrival: Arrival, *, is_stored: bool) -> bool:
         """Record a program's message, and return whether it is new. A repeat gets its earlier refusal.
 
         After a new one is delivered, call `note_delivered`. Its lane also repeats what no session has wanted yet, so
@@ -150,7 +150,7 @@ class TakenMessages:
         if window is None or window is not arrival.source.window or number <= window.floor:
             self._places.advance(*_place_in_link(arrival), is_stored=is_stored)
 
-    def allow_return(self, arrival: Arrival) -> None:
+    def count_as_new_if_repeated(self, arrival: Arrival) -> None:
         """Let a message that no session wants now count as new if its lane repeats it. See `note_delivered`."""
         if (window := arrival.source.window) is not None:
             before, number = self._unwanted.get(arrival.source.key, (None, 0))

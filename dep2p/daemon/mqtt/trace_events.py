@@ -46,7 +46,7 @@ class TracedClients:
         self._readers: dict[tuple[str, Reader], None] = {}
         self.moved: FIFOCache[str, _MovedClient] = FIFOCache(_MOVED_MAX)
 
-    def passing_on(self, message_id: bytes) -> None:
+    def set_traced_id(self, message_id: bytes) -> None:
         """Name the pub/sub message that the sessions get next. Messages that come another way have no id."""
         self._space.traced_id = b"" if self._trace.log is None else message_id
 

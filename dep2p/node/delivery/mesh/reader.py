@@ -12,7 +12,7 @@ import trio
 from msgspec import Struct, structs
 
 from dep2p.base.concurrency.wait_queue import Sleeper
-from dep2p.node.delivery.arrival import Arrival, TopicVerdict
+from dep2p.node.delivery.arrival import Arrival, TopicAnswer
 from dep2p.node.delivery.context import DeliveryContext
 from dep2p.node.delivery.receiving.parcel_check import CheckedParcel
 from dep2p.node.delivery.receiving.parcels import ForwardedMessages, OpenedParcel
@@ -56,7 +56,7 @@ class _MeshSource:
         self._own = peer_id_bytes(context.gate.rights.own)
         self._send = send
 
-    def answer(self, arrival: Arrival, verdict: TopicVerdict, reason: str = "") -> None:
+    def answer(self, arrival: Arrival, verdict: TopicAnswer, reason: str = "") -> None:
         if verdict in ("absent", "unsubscribed"):
             self.restart("a message has no reader now")
         elif verdict != "here":

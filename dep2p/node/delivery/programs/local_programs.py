@@ -39,8 +39,8 @@ class LocalPrograms:
             put_gossiped=self.intake.put_gossiped,
             handled=verdicts.handled,
             failed=verdicts.failed,
-            unread=verdicts.unread,
-            gossip_ignored=verdicts.gossip_ignored,
+            unread=verdicts.give_back,
+            gossip_ignored=verdicts.mark_unread_unless_held,
         )
 
     def restore(self) -> None:

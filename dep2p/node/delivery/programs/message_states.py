@@ -20,7 +20,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from dep2p.gossipsub.headers import OwnHeader
-from dep2p.node.delivery.arrival import Arrival, TopicVerdict
+from dep2p.node.delivery.arrival import Arrival, TopicAnswer
 from dep2p.node.delivery.context import DeliveryContext
 from dep2p.node.delivery.programs.seat_store import SeatedMessage
 from dep2p.node.pubsub.service import PubSub
@@ -46,7 +46,7 @@ class ProgramState(Enum):
 class ProgramVerdict(NamedTuple):
     """What a sender is told of a message, with the reason of a rejection."""
 
-    kind: TopicVerdict
+    kind: TopicAnswer
     reason: str = ""
 
     def answer(self, arrival: Arrival) -> None:

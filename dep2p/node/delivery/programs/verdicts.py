@@ -7,13 +7,16 @@
 | is the last to hold it, and ends without finishing it | unsubscribed: resend it, with all later ones |
 
 The first two are *verdicts*, and final. Only a message's first verdict counts.
+
+A message is *held* while a running program has it. One that no program holds or has finished is marked *unread*, so
+that its next copy is offered to programs again, and is not taken for a duplicate.
 """
 
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from dep2p.base.concurrency.wait_queue import WaitQueue
-from dep2p.node.delivery.arrival import Arrival, TopicVerdict
+from dep2p.node.delivery.arrival import Arrival, TopicAnswer
 from dep2p.node.delivery.programs.ended_scripts import EndedScripts
 from dep2p.node.delivery.programs.message_states import HANDLED, MessageStates, ProgramVerdict
 from dep2p.node.delivery.programs.seat_store import SeatStore
@@ -41,7 +44,8 @@ class ProgramVerdicts:
         self._scripts = scripts
         self._logged = logged
         self._has_optional = False
-        """Whether a message has ever waited that needs no program, once no program is expected for it."""
+        """True once a message has waited for a program although it can be confirmed without one, as when a capture has
+        stored it. It is never reset, since it only spares other nodes a needless resend."""
 
     # Verdicts
 
@@ -51,6 +55,7 @@ class ProgramVerdicts:
 
     def failed(self, message_id: bytes, reason: str) -> None:
         """Reject a message whose handler has failed."""
+        # Ask first, because `_decide` answers the copies that wait for a verdict, and forgets them.
         is_reported = bool(self.states.awaiting(message_id))
         self._decide((message_id,), ProgramVerdict("rejected", reason))
         if is_reported:
@@ -67,7 +72,7 @@ class ProgramVerdicts:
             self.failed(message_id, _OVERFLOWED)
 
     def _decide(self, message_ids: Sequence[bytes], verdict: ProgramVerdict) -> None:
-        self._scripts.forget(message_ids)
+        self._scripts.forget(message_ids)  # or they would be rejected later, as what a script has left unread
         self.states.decide(message_ids, verdict)
         self._store.save()
         if self.room.tasks:
@@ -94,26 +99,26 @@ class ProgramVerdicts:
 
     # Messages without a verdict
 
-    def answer_provisionally(self, arrival: Arrival, answer: TopicVerdict) -> None:
+    def answer_provisionally(self, arrival: Arrival, answer: TopicAnswer) -> None:
         """Give a sender an answer that is not final, and free the copy's payload."""
         self._has_optional |= arrival.needs_no_program
         arrival.source.answer(arrival, answer)
         arrival.let_go()
 
     def on_filter_gone(self, name: str) -> None:
-        """Have waiting messages resent if some may now be confirmed, since no program will take them."""
-        if self._has_optional:
+        """Have what waits for the topic or pattern ``name`` resent, since its last program is gone for good."""
+        if self._has_optional:  # such a message is confirmed when it comes again
             self.resend(name)
 
-    def unread(self, message_id: bytes) -> None:
-        """Leave a message unacknowledged, because no program got it or a worker has ended without handling it."""
+    def give_back(self, message_id: bytes) -> None:
+        """Leave a message unacknowledged, because a worker has ended without handling it, or no program got it."""
         if self.states.take_from_worker(message_id):
             self.leave_to_authors([message_id])
         else:
-            self.gossip_ignored(message_id)
+            self.mark_unread_unless_held(message_id)
 
-    def gossip_ignored(self, message_id: bytes) -> None:
-        """Record that no program got gossip's copy, so that the lane's copy is not taken for a duplicate."""
+    def mark_unread_unless_held(self, message_id: bytes) -> None:
+        """Record that one copy of a message, such as that of gossip, has reached no program."""
         if not self.states.is_held(message_id):
             self._mark_unread(message_id)
 
@@ -121,11 +126,11 @@ class ProgramVerdicts:
         """Make authors resend the messages that a program has returned unhandled, unless another program holds them."""
         for message_id in message_ids:
             if not self.states.is_held(message_id):
-                self.states.is_lane_behind = True
+                self.states.is_lane_behind = True  # so that this node's next publish does not overtake the resend
                 self._mark_unread(message_id)
 
     def _mark_unread(self, message_id: bytes) -> None:
-        """Tell the senders that no program has a message, and have it resent at once if another subscribes."""
+        """Tell the senders that no program has a message, and have it resent at once if another is subscribed now."""
         self.states.mark_unread(message_id)
         for arrival in self.states.awaiting(message_id):
             arrival.source.answer(arrival, "unsubscribed")

@@ -37,7 +37,7 @@ def lists_sites(headers: MessageHeaders, author: PeerId) -> bool:
     return bool(tags) and tags.startswith(tag_of(author))
 
 
-def leaves_out(headers: MessageHeaders, author: PeerId | None, site: PeerId) -> bool:
+def is_not_logged_for(headers: MessageHeaders, author: PeerId | None, site: PeerId) -> bool:
     """Whether the author says that its log will never bring this message to a site's clients."""
     if author is None or not lists_sites(headers, author):
         return False

@@ -1,7 +1,14 @@
 """Reads the log of one copy, page by page: first what the reader lacks, then each message as it is committed.
 
-A *copy* is one member's queue that captures the topic, and the *cursor* is the offset in its log after which the next
-page begins. A *last-only* copy keeps just the newest message of each topic. A *visit* lasts from opening a copy until:
+A *copy* is one member's queue that captures the topic. By *repair*, copies fetch from each other what they lack. Each
+has its own *log*, which begins a new *run* whenever its node starts. A *last-only* copy keeps just the newest message
+of each topic. Apart from that, a reader of any copy may *want last values*: it then starts with those newest messages.
+
+The reader's *position* records what it has read in all logs, and each `Step` updates it. It has a *cursor* for each
+log: the offset after which the next page begins. It also has the *coverage* of a log: up to which offset repair has
+brought its messages into a log that the reader has finished. After a change of copies, the reader skips that part.
+
+A *visit* lasts from opening a copy until:
 
 - The copy fails.
 - A page is *held*, because the copy lacks an earlier message. The reader then *searches* the other copies for that.
@@ -59,7 +66,8 @@ class _Visit:
     last_until: int
     """Up to this offset, a reader of last values gets only the newest message of each topic."""
     is_cut_a_loss: bool
-    """Whether the reader lacks what retention has removed after the cursor. Back from another copy, it may not."""
+    """Whether the reader lacks what retention has removed after the cursor. False just after a change of copies, since
+    the reader may have read that part at the other one."""
     prefetched: Page | None = None
     """The page after the cursor, if it came while the one before was delivered."""
 
@@ -105,7 +113,8 @@ class LogFollower:
         position, began_s, slept_s = self._progress.position, time.time(), asleep_s()
         opened = await self._copies.open(source, position)
         self._pages.checks.use_clock(CopyClock.read(int(began_s * 1e6), opened.now_us, int(time.time() * 1e6)))
-        is_cut_a_loss = position.log in (0, opened.log) and not source.capture.is_last_only
+        comes_from_other_copy = bool(position.log) and position.log != opened.log
+        is_cut_a_loss = not (comes_from_other_copy or source.capture.is_last_only)
         cursor = position.cursors.get(opened.log, opened.start)
         # A log that was restored from a backup gives the offsets after `kept_until` to other messages.
         is_restored = opened.kept_until is not None and cursor > opened.kept_until
@@ -114,7 +123,7 @@ class LogFollower:
         await self._downtime.check(source, opened)
         self._downtime.note_answer(slept_s)
         self._progress.take(Step(opened.log, cursor, run=opened.run, is_restored=is_restored))
-        self._progress.survive_restart(opened)
+        self._progress.carry_coverage_to_new_run(opened)
         last_until = self._bookmarks.last_until = self._first_ends.get(opened.log, opened.end)
         self._first_ends = {}  # they hold for the first visit; a later one reads last values up to the present end
         return _Visit(source, opened, began_s, cursor, last_until, is_cut_a_loss)
@@ -141,8 +150,9 @@ class LogFollower:
         """Turn to live messages once the last values are read, and skip what was read at another copy."""
         position, log = self._progress.position, visit.opened.log
         if position.wants_last and visit.cursor >= visit.last_until:
+            # This step ends `wants_last`. At any other copy, the reader then reads all since that time.
             self._progress.take(Step(log, visit.cursor, live_since_s=visit.began_s - OVERLAP_S))
-        if (unread_after := position.skip_from(visit.cursor, visit.opened.run_ends)) > visit.cursor:
+        if (unread_after := position.skip_from(visit.cursor, visit.opened.run_ends)) > visit.cursor:  # by coverage
             self._progress.take(position.skipping_step(log, visit.cursor, unread_after))
             visit.cursor, visit.prefetched = unread_after, None
 
@@ -210,7 +220,7 @@ class LogFollower:
     async def _note_end(self, visit: _Visit, page: Page) -> None:
         """Do what is due once the reader has reached the log's end, or the end that it had at the opening."""
         if visit.cursor >= visit.opened.end and not visit.source.capture.is_last_only:
-            # Only a whole log can prove that the messages which were dropped as repeats were repeats.
+            # A message that was dropped as a repeat without proof is *in doubt*. Only a whole log can give the proof.
             await settle_doubts(self._sources, visit.source, self._request(visit), self._progress)
             record_coverage(page, visit.opened.log, len(self._copies.listed), self._progress)
         self._on_end()

@@ -64,7 +64,7 @@ class PageDelivery:
         self._predecessors = PredecessorCheck(context.sources, topic, copies, progress)
         self._runs = RunDelivery(context, topic, progress, bookmarks, timed_starts)
         self._searched_until: dict[tuple[int, bytes], int] = {}
-        """What each page's `ReadAhead` leaves for the next."""
+        """By log and author's stream, the seqno up to which the `ReadAhead` of earlier pages has searched."""
 
     async def deliver_and_fetch(
         self, source: CaptureSource, opened: Opened, page: Page, request: ReadLog
@@ -134,7 +134,7 @@ class PageDelivery:
                     if (in_order := await self._predecessors.check(source, opened, page, step, message)) is None:
                         return False
                     if await self._put(opened, row, in_order, message):
-                        # The fast path: the same author's next messages may follow in one batch.
+                        # The fast path: the same author's next messages may follow in one batch, which leaves `unread`.
                         run = self._runs.deliver(source, opened, signed, in_order, unread) if unread else []
                         last = run[-1] if run else message
             return True
@@ -170,7 +170,7 @@ class PageDelivery:
         """
         start = self._timed_starts.get(log)
         offset, stored_us, _, _ = row
-        return start is not None and stored_us < start.since_us and OUT_OF_TURN < offset <= start.end
+        return start is not None and stored_us < start.since_us and offset != OUT_OF_TURN and offset <= start.end
 
     async def _give_way(self, began_s: float, history_left: int) -> None:
         """Let other tasks run. A long replay also rests, so that it does not delay the node's live messages."""

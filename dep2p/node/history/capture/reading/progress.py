@@ -77,7 +77,7 @@ class ReadProgress:
         if self.durable is not None:
             self.durable.read(steps, [each.id for each in messages], [each.topic for each in messages])
 
-    def survive_restart(self, opened: Opened) -> None:
+    def carry_coverage_to_new_run(self, opened: Opened) -> None:
         """Carry over, to a restarted log's new run, the offset up to which its messages were read at other copies."""
         position = self.position
         if (end := position.covered_in(opened.run_ends)) > position.covered.get(opened.run, 0):
