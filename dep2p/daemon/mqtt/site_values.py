@@ -99,8 +99,15 @@ class SiteValues:
             return False
         return not (is_in_update(headers, self._own) or is_not_logged_for(headers, author, self._own))
 
+    def replace_outdated(self, now: float) -> None:
+        """Give the sessions the current value of each topic whose retained message was outdated, and so was withheld.
+
+        Call it after a batch, which so costs one value for each topic, and before each wait within one.
+        """
+        self.door.settle(now)
+
     def take_message(self, route: TopicRoute, message: StampedMessage, now: float) -> None:
-        """Pass a retained message through the door. Settle the door after the last one of a batch."""
+        """Pass a retained message through the door. Call `replace_outdated` after the last one of a batch."""
         if not self.door.take_message(route, message, now):
             self._dispatch.space.counts["messages_dropped_overtaken"] += 1
 

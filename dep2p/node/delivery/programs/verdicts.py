@@ -6,7 +6,7 @@
 | fails on it, or is the last to hold it when its full buffer drops it | rejected |
 | is the last to hold it, and ends without finishing it | unsubscribed: resend it, with all later ones |
 
-The first two are *verdicts*, and final. Only a message's first verdict counts.
+The first two are *verdicts*, and final. Only a message's first verdict counts, until its author replays it.
 
 A message is *held* while a running program has it. One that no program holds or has finished is marked *unread*, so
 that its next copy is offered to programs again, and is not taken for a duplicate.
@@ -43,9 +43,9 @@ class ProgramVerdicts:
         self._store = store
         self._scripts = scripts
         self._logged = logged
-        self._has_optional = False
+        self._may_wait_needlessly = False
         """True once a message has waited for a program although it can be confirmed without one, as when a capture has
-        stored it. It is never reset, since it only spares other nodes a needless resend."""
+        stored it. Until then, `on_filter_gone` has nothing to do."""
 
     # Verdicts
 
@@ -56,9 +56,9 @@ class ProgramVerdicts:
     def failed(self, message_id: bytes, reason: str) -> None:
         """Reject a message whose handler has failed."""
         # Ask first, because `_decide` answers the copies that wait for a verdict, and forgets them.
-        is_reported = bool(self.states.awaiting(message_id))
+        will_be_reported = bool(self.states.awaiting(message_id))
         self._decide((message_id,), ProgramVerdict("rejected", reason))
-        if is_reported:
+        if will_be_reported:
             self._allow_replay(message_id)
 
     def overflowed(self, message_id: bytes) -> None:
@@ -67,7 +67,7 @@ class ProgramVerdicts:
             self.failed(message_id, _OVERFLOWED)
 
     def dropped_by_worker(self, message_id: bytes) -> None:
-        """Do the same for a worker's buffer."""
+        """Reject a message that a worker's full buffer has dropped, unless another program has it."""
         if self.states.take_from_worker(message_id) and not self.states.is_held(message_id):
             self.failed(message_id, _OVERFLOWED)
 
@@ -101,13 +101,13 @@ class ProgramVerdicts:
 
     def answer_provisionally(self, arrival: Arrival, answer: TopicAnswer) -> None:
         """Give a sender an answer that is not final, and free the copy's payload."""
-        self._has_optional |= arrival.needs_no_program
+        self._may_wait_needlessly |= arrival.needs_no_program
         arrival.source.answer(arrival, answer)
         arrival.let_go()
 
     def on_filter_gone(self, name: str) -> None:
         """Have what waits for the topic or pattern ``name`` resent, since its last program is gone for good."""
-        if self._has_optional:  # such a message is confirmed when it comes again
+        if self._may_wait_needlessly:  # such a message is confirmed when it comes again
             self.resend(name)
 
     def give_back(self, message_id: bytes) -> None:

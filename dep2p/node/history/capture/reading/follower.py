@@ -4,14 +4,15 @@ A *copy* is one member's queue that captures the topic. By *repair*, copies fetc
 has its own *log*, which begins a new *run* whenever its node starts. A *last-only* copy keeps just the newest message
 of each topic. Apart from that, a reader of any copy may *want last values*: it then starts with those newest messages.
 
-The reader's *position* records what it has read in all logs, and each `Step` updates it. It has a *cursor* for each
-log: the offset after which the next page begins. It also has the *coverage* of a log: up to which offset repair has
-brought its messages into a log that the reader has finished. After a change of copies, the reader skips that part.
+The reader's *position* records what it has read in all logs, and each `Step` updates it. It also has the *coverage*
+of a log: up to which offset repair has brought its messages into a log that the reader has finished. After a change
+of copies, the reader skips what that proves it has read.
 
-A *visit* lasts from opening a copy until:
+A visit's *cursor* is the offset after which its next page begins. A *visit* lasts from opening a copy until:
 
 - The copy fails.
-- A page is *held*, because the copy lacks an earlier message. The reader then *searches* the other copies for that.
+- A page is *held* instead of *complete*, mostly because the copy lacks an earlier message. The reader then *searches*
+  the other copies for that.
 - A search has read the log to its end.
 - A durable name is idle, and another copy may have messages that repair will not bring to this one.
 
@@ -84,7 +85,7 @@ class LogFollower:
         pages: PageDelivery,
         on_end: Callable[[], None],
     ) -> None:
-        """``on_end`` is called whenever the reader has reached the end of a log."""
+        """``on_end`` is called after each page that reaches the end of a log, or its end when the visit began."""
         self._sources = sources
         self._topic = start.topic
         self._copies = copies
@@ -119,7 +120,7 @@ class LogFollower:
         # A log that was restored from a backup gives the offsets after `kept_until` to other messages.
         is_restored = opened.kept_until is not None and cursor > opened.kept_until
         if is_restored:
-            cursor = opened.kept_until or opened.start
+            cursor = opened.kept_until or opened.start  # with 0, nothing of the reader's run was kept
         await self._downtime.check(source, opened)
         self._downtime.note_answer(slept_s)
         self._progress.take(Step(opened.log, cursor, run=opened.run, is_restored=is_restored))
@@ -152,9 +153,10 @@ class LogFollower:
         if position.wants_last and visit.cursor >= visit.last_until:
             # This step ends `wants_last`. At any other copy, the reader then reads all since that time.
             self._progress.take(Step(log, visit.cursor, live_since_s=visit.began_s - OVERLAP_S))
-        if (unread_after := position.skip_from(visit.cursor, visit.opened.run_ends)) > visit.cursor:  # by coverage
-            self._progress.take(position.skipping_step(log, visit.cursor, unread_after))
-            visit.cursor, visit.prefetched = unread_after, None
+        read_until = position.skip_from(visit.cursor, visit.opened.run_ends)
+        if read_until > visit.cursor:
+            self._progress.take(position.skipping_step(log, visit.cursor, read_until))
+            visit.cursor, visit.prefetched = read_until, None
 
     def _seeks_end(self) -> bool:
         """Whether the reader has something to do at the log's end, so that the copy must not wait for news there."""
