@@ -10,6 +10,7 @@ from dep2p.protocols.mqtt.broker import MqttBroker
 from dep2p.protocols.mqtt.federation import Federation
 from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.protocols.mqtt.reasons import MqttError
+from dep2p.protocols.mqtt.routing import TopicRoute
 from dep2p.protocols.mqtt.topics import parse_filter
 from dep2p.protocols.rights.seal_mark import is_sealed
 from dep2p.types import PeerId
@@ -40,6 +41,13 @@ def comes_otherwise(arrival: Arrival, federation: Federation, own: PeerId) -> bo
 def is_open_to_shares(arrival: Arrival) -> bool:
     """Whether a program has published a message, and has left it to each site to choose its shared subscribers."""
     return arrival.record is not None and not arrival.is_from_client and arrival.groups.is_open
+
+
+def give_to_workers(broker: MqttBroker, arrival: Arrival, route: TopicRoute, message: MqttMessage, now: float) -> None:
+    """Give an open message to each shared subscription for which its id selects this site."""
+    native, election = arrival.message, broker.federation.election
+    origin, is_late = (arrival.author, native.seqno), arrival.age_s > 0
+    election.to_own_groups(route, message, native.id, now, is_late=is_late, gets_it=arrival.may_reach, origin=origin)
 
 
 def keep_for_workers(broker: MqttBroker, arrival: Arrival, shares: list[str], now: float) -> None:

@@ -7,13 +7,13 @@ is owed message 5, and that 5 is resent:
   leaves it to A's seat, for A's return.
 - Program C gets its first message after A's end. It has had nothing newer, and takes 5.
 - Another process of A takes 5 even out of order, since it may be A's successor.
-- A *script* has asked for new messages only, and skips 5.
+- A *script*, here one with ``keep_seat=False``, wants only new messages, and skips 5.
 
 Once no running or expected program is owed 5, every seat takes it, or nobody would.
 
 *Eras* tell B from C without a clock. The era rises whenever a subscription ends, and is 0 for all that precedes this
 node's start. A seat's ``began_era`` is that of its first message, and its ``ended_era`` that of its subscription's end.
-Each is infinite until then.
+Each is infinite until then, but a seat that takes over a backlog inherits its ``began_era``.
 """
 
 from collections.abc import Iterable, Sequence
@@ -41,11 +41,12 @@ def skips(seat: Seat[C], owed: Sequence[Seat[C]]) -> bool:
 def may_be_skipped(seat: Seat[C], seats: Iterable[Seat[C]]) -> bool:
     """Whether one of ``seats`` may have skipped the backlog of ``seat``.
 
-    A script's backlog counts too. When that is resent, a capture or an MQTT session that has stored it acknowledges it.
+    It is always true for a script, so that a capture or an MQTT session gets to acknowledge what the script has left.
     """
     return seat.owner.is_script or any(_leaves_backlog_to(each, seat) for each in seats)
 
 
 def _leaves_backlog_to(seat: Seat[C], other: Seat[C]) -> bool:
+    """Whether ``seat`` is a script's, or is another program's that had a message before ``other`` ended."""
     ran_beside = seat.began_era <= other.ended_era  # always true while the other still runs
     return seat.owner.is_script or (ran_beside and seat.owner.name != other.owner.name)
