@@ -53,6 +53,10 @@ class HubDistances:
             told = hub.told_hops.pop(key, None)
             if hops is not None:
                 hub.told_hops[key] = hops
+                if told == 0 and hops and reading is not ReaderState.PRESENT:
+                    # The remaining way may be another hub's stale report. Only this hub knows whether the subscriber
+                    # has unsubscribed or is absent, and without that word the others would take it for absent.
+                    self._tell(hub, key, reading, 0)
                 if hops != told:
                     self._tell(hub, key, ReaderState.PRESENT, hops)
             elif told is not None or hub.peer in ended:

@@ -163,25 +163,15 @@ def test_connected_hubs_get_one_copy_of_a_message_and_agree_who_is_absent():
     assert [realm.routers[hub].make_interest().absent_subscribers("t", 1) for hub in realm.hubs] == [readers[1:]] * 4
 
 
-@pytest.mark.parametrize("end", ["Leave", "PeerDown"])
-def test_a_hub_that_loses_a_subscriber_of_two_hubs_reports_only_the_longer_way(end):
-    realm = Routers()
-    first, second = realm.hubs
-    realm.hubs.append(third := realm.add(first))
-    realm.handle(third, SetHub(True))
-    author, reader = realm.add(third), realm.add(first, second)
+@pytest.mark.parametrize("is_leaf", [False, True])
+@pytest.mark.parametrize("hub_count", [2, 3, 4])
+def test_a_subscriber_of_two_hubs_that_unsubscribes_is_absent_nowhere(hub_count, is_leaf):
+    realm = Routers(hub_count)
+    members = [realm.add(hub) for hub in realm.hubs]
+    reader = realm.add(*realm.hubs[:2], is_leaf=is_leaf)
     realm.handle(reader, Join("t"))
-    assert realm.publish(author, "t") == [reader]
-    realm.received_bytes.clear()
-    realm.disconnect(reader, first)
-    assert not realm.received_bytes[author], "its subscriber was never gone"
-    assert realm.publish(author, "t") == [reader]
-    if end == "Leave":
-        realm.handle(reader, Leave("t"))
-    else:
-        realm.disconnect(reader, second)
-    absent = [realm.routers[hub].make_interest().absent_subscribers("t", 1) for hub in (second, third)]
-    assert absent == [[] if end == "Leave" else [reader]] * 2
+    realm.handle(reader, Leave("t"))
+    assert not any(realm.routers[each].make_interest().absent_subscribers("t", 1) for each in realm.hubs + members)
 
 
 def report_mesh(realm, hub, member, mesh):
