@@ -327,7 +327,8 @@ def error_from_problem(problem: Mapping[str, object], status: int = 0) -> Dep2pE
     if kind is NotMemberError and problem.get("cause") == _NODE_REMOVED:
         return own_removal(text)
     if kind is NotMemberError:
-        return NotMemberError(text, is_removal=problem.get("is_removal") is True)
+        # A daemon of 0.15.0 tells of a removal only in words.
+        return NotMemberError(text, is_removal=problem.get("is_removal", "was removed from the realm" in text) is True)
     if kind is SessionClosedError and problem.get("has_failed") is True:
         return SessionFailedError(text)
     if kind is ProtocolError and problem.get("cause") == _ARGUMENT_REFUSED:

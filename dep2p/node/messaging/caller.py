@@ -203,7 +203,7 @@ def _settle(waiter: _Waiter, answer: bytes | Exception) -> None:
 def _again(error: Dep2pError) -> Dep2pError:
     """Make a new error for one caller, so that tracebacks do not pile up on a shared one."""
     if isinstance(error, NotMemberError):
-        return type(error)(str(error))
+        return type(error)(str(error), is_removal=error.is_removal)
     return StreamClosedError(str(error))
 
 

@@ -120,7 +120,9 @@ class MemberDialer:
         """Return the error of a connection on which the two sides have not accepted each other."""
         peer, name = connection.peer, self._realm.name
         if refusal := self._admission.refusal(connection):
-            return NotMemberError(refusal, is_removal=self._is_removed(peer) or self._is_removed(self._host.peer_id))
+            knows_of_removal = self._is_removed(peer) or self._is_removed(self._host.peer_id)
+            is_removal = knows_of_removal or self._admission.is_refused_for_removal(connection)
+            return NotMemberError(refusal, is_removal=is_removal)
         if self._table.book.get(peer) is None:
             return NotMemberError(f"{peer} is not in the realm {name!r}")
         # A node listens before it has joined its realms, and after it has left them. It then answers like a stranger.

@@ -217,6 +217,20 @@ async def test_retries_end_with_the_removal_of_the_receiver(opened, autojump_clo
         assert isinstance(error, NotMemberError) and error.is_removal and world.took_s < 15
 
 
+async def test_a_request_in_flight_learns_that_its_receiver_was_removed(opened, autojump_clock):
+    async def remove(_request):
+        await governance.remove(world.ids["bob"])
+        await trio.sleep(20)
+
+    async with opened() as world:
+        governance = await result(world.members["hub"].governance())
+        world.members["bob"].on_request("slow")(remove)
+        await trio.sleep(1)
+        with pytest.raises(NotMemberError) as raised:
+            await world.ann.request(world.ids["bob"], "slow", b"", timeout_s=30)
+        assert raised.value.is_removal
+
+
 async def test_a_name_is_resolved_once(opened, autojump_clock):
     async def give_the_name_to_another():
         await governance.admit(world.ids["bob"], MemberTerms(name="old-store"))

@@ -5,11 +5,7 @@ from typing import Final
 
 import trio
 
-from dep2p.errors import (
-    ChannelNotFoundError,
-    Dep2pError,
-    QueueNotFoundError,
-)
+from dep2p.errors import ChannelNotFoundError, Dep2pError, NotMemberError, QueueNotFoundError
 from dep2p.node.queues.distributed.interfaces import QueueRequester
 from dep2p.node.queues.distributed.partial_change import with_what_is_done
 from dep2p.node.queues.types import UNREACHABLE_ERRORS
@@ -68,7 +64,7 @@ class ShardClient:
             return reply
         except UNREACHABLE_ERRORS as error:
             self.away[node] = None
-            raise type(error)(f"the node {node}: {error}") from error
+            raise _located(error, f"the node {node}") from error
         finally:
             if not limiter.borrowed_tokens and self._limiters.get(node) is limiter:
                 del self._limiters[node]
@@ -147,4 +143,10 @@ def refuses_publishes(partition: PartitionInfo) -> bool:
 
 def away(error: Dep2pError, queue: str, partition: int, node: str) -> Dep2pError:
     """Return the same error with partition and node in its text."""
-    return type(error)(f"partition {partition} of the queue {queue!r}, at {node}: {error}")
+    return _located(error, f"partition {partition} of the queue {queue!r}, at {node}")
+
+
+def _located(error: Dep2pError, place: str) -> Dep2pError:
+    if isinstance(error, NotMemberError):
+        return type(error)(f"{place}: {error}", is_removal=error.is_removal)
+    return type(error)(f"{place}: {error}")

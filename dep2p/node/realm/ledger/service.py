@@ -461,6 +461,11 @@ class AdmissionService:
             return str(proved.failure)
         return next((one_line(text) for link in proved.links if (text := self.core.refusal(link))), None)
 
+    def is_refused_for_removal(self, connection: Connection) -> bool:
+        """Whether a `refusal` is due to the removal of either end, of which this node may know only by that refusal."""
+        proved = self._proved.get(connection.id)
+        return proved is not None and any(map(self.core.is_refused_for_removal, proved.links))
+
     async def wait_for_verdict(self, connection: Connection) -> None:
         """Wait while the peer's verdict may be on its way: its other streams can overtake it."""
         proved = self._proved.get(connection.id)

@@ -64,6 +64,23 @@ async def test_a_removed_member_is_cut_off_everywhere_and_gets_no_new_key(
         await until(lambda: bob.kinds(ann)[-1] == "changed", timeout_s=1)
 
 
+async def test_a_member_knows_a_removal_as_final_that_only_the_removed_one_has_told_it(autojump_clock):
+    async with realm_nodes() as nodes:
+        admin, ann, bob = await governed_realm(nodes, 3)
+        for other in (admin, bob):
+            nodes.network.partition(ann.host.peer_id, other.host.peer_id)
+            for connection in ann.host.connections(other.host.peer_id):
+                for end in (connection, connection.twin):
+                    end.end("reset")
+        await admin.membership.governance.remove(bob.host.peer_id)
+        await until(lambda: "removed" in problems(bob))
+        admin.host.kill()
+        nodes.network.heal()
+        with pytest.raises(NotMemberError, match="the node that it contacted was removed") as raised:
+            await ann.connect(bob)
+        assert raised.value.is_removal
+
+
 async def test_rights_that_return_with_the_removal_of_an_admin_are_logged_once(autojump_clock, caplog):
     async with realm_nodes() as nodes:
         ann, bob, eve = await governed_realm(nodes, 3)
