@@ -15,7 +15,7 @@ CHANNEL = "protocols.queues.channel.Channel"
 CORE = "protocols.queues.clients.push_consumer.PushCore"
 EXPIRED = "client.queues.push_consumer.ClientPushedMessage.expired"
 TAKES_TURN = "protocols.queues.exclusive_channel.ExclusiveChannel._takes_turn"
-LETS_OVERTAKE = "protocols.queues.exclusive_channel.ExclusiveChannel._lets_overtake"
+LETS_OVERTAKE = "protocols.queues.exclusive_channel.lets_overtake"
 SEEDS = 8
 
 
@@ -69,7 +69,7 @@ PLANTED = {
     "undone": (EXPIRED, property(lambda message: message.id.endswith("7")), "extras=threads"),
     "hidden_repeat": (f"{CORE}.arrived", with_attempts(1), ""),
     "missed_tick": (f"{CHANNEL}._look_at", finish_one_tick_unseen, "extras=filter"),
-    "disorder": (LETS_OVERTAKE, True, "kind=loop extras=default-order skew=50"),
+    "disorder": (LETS_OVERTAKE, lambda *_arguments: True, "kind=loop extras=default-order skew=50"),
     "overlap": (TAKES_TURN, lambda *_arguments: True, "kind=exec-fifo skew=50"),
     "stale_effect": (
         EXPIRED,
