@@ -165,7 +165,7 @@ def _tiles(figures: Figures) -> str:
     ]
     delivery = figures.get("delivery")
     if delivery:
-        tiles.append((share_text(delivery["loss"]), f"of {delivery['messages']:,} reliable messages lost"))
+        tiles.append((share_text(delivery["loss"]), f"of {delivery['messages']:,} reliable deliveries lost"))
     if figures["unhandled_messages"]:
         tiles.append((f"{figures['unhandled_messages']:,}", "not handled yet"))
     if waits_ms := [topic["longest_wait_ms"] for topic in topics if topic["longest_wait_ms"]]:
