@@ -23,7 +23,7 @@ class MovedSubscribers:
         self._clock = clock
 
     @property
-    def are_known(self) -> bool:
+    def any_moved(self) -> bool:
         """Whether any client has moved, so that each message must be looked at."""
         return bool(self._traced.moved) or self._failover.has_lost_clients
 

@@ -38,6 +38,11 @@ def skips(seat: Seat[C], owed: Sequence[Seat[C]]) -> bool:
     return bool(owed) and all(_leaves_backlog_to(seat, each) for each in owed)
 
 
+def takes(seat: Seat[C], message: OpenMessage[C], owed: Sequence[Seat[C]]) -> bool:
+    """Whether a resent message enters a seat, which neither has it already nor skips it."""
+    return not (is_owed(message, seat) or skips(seat, owed))
+
+
 def may_be_skipped(seat: Seat[C], seats: Iterable[Seat[C]]) -> bool:
     """Whether one of ``seats`` may have skipped the backlog of ``seat``.
 

@@ -1,8 +1,11 @@
 """Decides who suffers when the outbox has too little room for a new publish: its publisher, or one of its readers.
 
-The log asks about each lane (`LogBounds.admit`). By default the publisher waits, and nothing is lost. A reader that
-the publisher does not require gets a gap instead, if it is absent or does not pace the publisher. Either its lane is
-skipped now, or its stored copy *gives way* later: eviction deletes it to make room for others.
+A *lane* is one reader's queue in the outbox. `LogBounds.admit` asks about each lane, and then does one of these:
+
+- The publisher waits, if the lane is full and *paces* it. That is the default, and loses nothing.
+- The lane is *skipped*, and its reader gets a gap. That needs a reader which the publisher does not require.
+- The lane takes the message beyond its own limit, if it does not pace. If the whole outbox fills up later, the stored
+  copy may *give way*: eviction deletes it to make room for others.
 """
 
 from dep2p.node.delivery.accepting.audience import Audience
@@ -14,7 +17,7 @@ from dep2p.types import PeerId
 
 def paces_publisher(parts: PublisherParts, audience: Audience, lane: PeerSender) -> bool:
     """Whether the publisher waits while a lane is full."""
-    # Not for spare copies, restarting services, or subscribers whose receipts the publisher ignores, as MQTT's do.
+    # Not for spare copies, restarting services, or subscribers whose receipts the publisher ignores.
     if not audience.paces_publisher(lane.peer, lane.lane):
         return False
     # Nor for a group whose last workers have just ended, since that wait would last a whole deploy.
@@ -31,7 +34,7 @@ def may_skip(parts: PublisherParts, audience: Audience, lane: PeerSender, topic:
     if lane.lane in JOB_LANES:  # it is the group's only copy
         return False
     has_program_left = lane.receiver.is_waiting_for_program(topic) and not _reads(parts, audience, lane.peer, topic)
-    # With a handler's name, a member that is up without that program counts as gone too.
+    # Given the topic, `is_gone` also counts a member that is up, but has no program for it.
     is_gone = parts.log.is_gone(lane, handler=topic) if has_program_left else parts.log.is_gone(lane)
     return is_gone and audience.can_do_without(lane.peer, parts.is_up)
 
@@ -46,7 +49,7 @@ def _reads(parts: PublisherParts, audience: Audience, peer: PeerId, topic: str) 
 def may_give_way(audience: Audience, lane: PeerSender) -> bool:
     """Whether eviction could delete a stored copy, which it never does with a critical peer's.
 
-    Eviction sees only the stored copy. Its ``sent_to`` is None with critical peers, and also with many receivers. Then
-    only a copy that is flagged as dispensable is known to be no critical peer's.
+    A stored copy does not name its critical peers. A list of receivers (``sent_to``) is stored only if there are none.
+    Without that list, only the flag of a dispensable copy proves that its reader is none.
     """
     return audience.sent_to is not None or audience.is_dispensable(lane.peer, lane.lane)
