@@ -133,6 +133,11 @@ class ReaderReport(Struct, frozen=True):
     """Between hubs: how many further hubs lie between the sender and these subscribers. To a leaf, about
     subscribers that count as ended: the minutes for which they have been absent."""
 
+    @property
+    def is_relayed(self) -> bool:
+        """Whether the sender has this from a third hub."""
+        return self.hops > 0
+
 
 PAUSED_MAX = 256
 """The most topics and patterns that a hub pauses at one neighbour."""
