@@ -17,7 +17,7 @@ CAPTURE = "queue", "create", "events", "--realm", "team", "--capture", "shop.>"
 
 
 def kept(member):
-    return member.json("queue", "info", "events", "--realm", "team")["kept"]
+    return member.json("queue", "info", "events", "--realm", "team").get("kept", 0)  # a reply omits a count of 0
 
 
 def assert_reads_only_what_came_before(member, durable):
