@@ -76,7 +76,7 @@ from dep2p.errors import (
 )
 from dep2p.errors.closed_connection import connection_lost, is_connection_lost
 from dep2p.errors.codes import ERRORS, find
-from dep2p.errors.own_removal import is_own_removal, own_removal
+from dep2p.errors.own_removal import is_own_removal, not_member, own_removal
 from dep2p.errors.refused_argument import is_refused_argument, refused_argument
 
 
@@ -328,7 +328,7 @@ def error_from_problem(problem: Mapping[str, object], status: int = 0) -> Dep2pE
         return own_removal(text)
     if kind is NotMemberError:
         # A daemon of 0.15.0 tells of a removal only in words.
-        return NotMemberError(text, is_removal=problem.get("is_removal", "was removed from the realm" in text) is True)
+        return not_member(text, is_removal=problem.get("is_removal", "was removed from the realm" in text) is True)
     if kind is SessionClosedError and problem.get("has_failed") is True:
         return SessionFailedError(text)
     if kind is ProtocolError and problem.get("cause") == _ARGUMENT_REFUSED:

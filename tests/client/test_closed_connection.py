@@ -9,7 +9,7 @@ from dep2p.cli.framework.errors import describe
 from dep2p.control.errors import error_from_problem
 from dep2p.daemon.problems import problem_of
 from dep2p.errors.closed_connection import connection_lost
-from dep2p.errors.own_removal import own_removal
+from dep2p.errors.own_removal import not_member, own_removal
 
 LOST = connection_lost("the connection to ann was closed")
 
@@ -31,7 +31,7 @@ def test_no_word_of_it_doubts_the_membership():
     assert "member" not in report.text()
 
 
-@pytest.mark.parametrize("error", [NotMemberError("no"), NotMemberError("no", is_removal=True), own_removal("no")])
+@pytest.mark.parametrize("error", [NotMemberError("no"), not_member("no", is_removal=True), own_removal("no")])
 def test_a_removal_is_told_by_a_field(error):
     for arrived in (error_from_problem(problem_of(error)), pickle.loads(pickle.dumps(error))):
         assert (type(arrived), arrived.is_removal) == (type(error), error.is_removal)

@@ -12,6 +12,7 @@ from outcome import Error, Value
 from dep2p.base.arguments import WrongTypeError, as_bytes, check_number, check_text
 from dep2p.base.concurrency.call_lines import CallLines
 from dep2p.errors import Dep2pError, NotMemberError, RequestTimeoutError, StreamClosedError
+from dep2p.errors.own_removal import reworded
 from dep2p.host.interface import ByteStream
 from dep2p.node.messaging.context import MessageCall, MessagingContext, OnAnswer, Withdraw
 from dep2p.node.realm.links.link import FrameCap, Link, LinkPool
@@ -203,7 +204,7 @@ def _settle(waiter: _Waiter, answer: bytes | Exception) -> None:
 def _again(error: Dep2pError) -> Dep2pError:
     """Make a new error for one caller, so that tracebacks do not pile up on a shared one."""
     if isinstance(error, NotMemberError):
-        return type(error)(str(error), is_removal=error.is_removal)
+        return reworded(error, str(error))
     return StreamClosedError(str(error))
 
 

@@ -32,6 +32,7 @@ from dep2p.errors import (
     ProtocolNotSupportedError,
     StreamClosedError,
 )
+from dep2p.errors.own_removal import not_member
 from dep2p.host.interface import (
     Connection,
     Host,
@@ -122,7 +123,7 @@ class MemberDialer:
         if refusal := self._admission.refusal(connection):
             knows_of_removal = self._is_removed(peer) or self._is_removed(self._host.peer_id)
             is_removal = knows_of_removal or self._admission.is_refused_for_removal(connection)
-            return NotMemberError(refusal, is_removal=is_removal)
+            return not_member(refusal, is_removal=is_removal)
         if self._table.book.get(peer) is None:
             return NotMemberError(f"{peer} is not in the realm {name!r}")
         # A node listens before it has joined its realms, and after it has left them. It then answers like a stranger.

@@ -44,10 +44,10 @@ from dep2p.control.losses import ACCEPTED_MESSAGES, DataLoss
 from dep2p.errors import (
     Dep2pError,
     NotInRealmError,
-    NotMemberError,
     PeerNotFoundError,
     RequestTimeoutError,
 )
+from dep2p.errors.own_removal import not_member
 from dep2p.host.interface import (
     Connection,
     ConnectionPreferred,
@@ -334,7 +334,7 @@ class Membership(LedgerStanding):
         if not self._is_running:
             raise NotInRealmError(f"this node is not in the realm {self.realm.name!r}")
         if self.is_removed(peer):
-            raise NotMemberError(f"{peer} was removed from the realm {self.realm.name!r}", is_removal=True)
+            raise not_member(f"{peer} was removed from the realm {self.realm.name!r}", is_removal=True)
         usual_s = self._limits.dial_timeout_s + self._limits.handshake_timeout_s
         limit_s = self.topology.timeout_s(usual_s, CONNECT_ROUND_TRIPS) if timeout_s is None else timeout_s
         with trio.move_on_after(limit_s):

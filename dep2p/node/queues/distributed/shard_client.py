@@ -5,7 +5,8 @@ from typing import Final
 
 import trio
 
-from dep2p.errors import ChannelNotFoundError, Dep2pError, NotMemberError, QueueNotFoundError
+from dep2p.errors import ChannelNotFoundError, Dep2pError, QueueNotFoundError
+from dep2p.errors.own_removal import reworded
 from dep2p.node.queues.distributed.interfaces import QueueRequester
 from dep2p.node.queues.distributed.partial_change import with_what_is_done
 from dep2p.node.queues.types import UNREACHABLE_ERRORS
@@ -64,7 +65,7 @@ class ShardClient:
             return reply
         except UNREACHABLE_ERRORS as error:
             self.away[node] = None
-            raise _located(error, f"the node {node}") from error
+            raise reworded(error, f"the node {node}: {error}") from error
         finally:
             if not limiter.borrowed_tokens and self._limiters.get(node) is limiter:
                 del self._limiters[node]
@@ -143,10 +144,4 @@ def refuses_publishes(partition: PartitionInfo) -> bool:
 
 def away(error: Dep2pError, queue: str, partition: int, node: str) -> Dep2pError:
     """Return the same error with partition and node in its text."""
-    return _located(error, f"partition {partition} of the queue {queue!r}, at {node}")
-
-
-def _located(error: Dep2pError, place: str) -> Dep2pError:
-    if isinstance(error, NotMemberError):
-        return type(error)(f"{place}: {error}", is_removal=error.is_removal)
-    return type(error)(f"{place}: {error}")
+    return reworded(error, f"partition {partition} of the queue {queue!r}, at {node}: {error}")

@@ -4,6 +4,7 @@ from typing import Final, Protocol, cast
 
 from dep2p.errors import Dep2pError, NotMemberError, StreamClosedError
 from dep2p.errors.closed_connection import connection_lost
+from dep2p.errors.own_removal import not_member
 from dep2p.host.interface import Connection
 from dep2p.node.realm.interface import RealmGate
 
@@ -41,7 +42,7 @@ def named_loss(error: Dep2pError, connection: Connection, gate: RealmGate) -> De
     if not isinstance(error, NotMemberError):
         return explained_loss(error, connection)
     if gate.rights.removal(connection.peer):
-        return NotMemberError(*error.args, is_removal=True)
+        return not_member(str(error), is_removal=True)
     if not connection.is_closing:
         return error
     return connection_lost(f"the connection to {connection.peer} was closed")
