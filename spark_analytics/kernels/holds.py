@@ -21,6 +21,7 @@ def map_holds(events: pa.Table) -> Tables:
     columns = {name: rows[name] for name in ("msg_id", "node_id", "peer_id", "t")}
     columns["held"] = np.select([among(rows, "state", each) for each in (["held"], NEUTRAL_HOLDS)], [1, 0], -1)
     columns["left_to_repair"] = among(rows, "state", ["left_to_repair"])
+    columns["left_unread"] = among(rows, "state", ["left_unread"])
     columns["captured"] = among(rows, "state", ["captured"])
     columns["expired"] = among(rows, "state", ["expired"])
     columns["acknowledged"] = among(rows, "state", ["acknowledged"])
@@ -36,6 +37,15 @@ def _relays(rows: pa.Table) -> pa.Table:
     rows = rows.filter(pc.starts_with(rows["reason"], FORWARDED_BY))
     neighbours = keys_of(pc.utf8_slice_codeunits(rows["reason"], len(FORWARDED_BY)).combine_chunks())
     return shuffled(rows.select(["msg_id", "node_id", "t", "k"]).append_column("peer_id", neighbours), "msg_id")
+
+
+def unread_messages(holds: pa.Table) -> np.ndarray:
+    """Return the ids of the messages that scripts have left unread, and that no other reader has taken or may take."""
+    if not numbers(holds, "left_unread").any():
+        return np.zeros(0, dtype=np.int64)
+    each = grouped(holds, "msg_id", **sums("left_unread held acknowledged captured"))
+    has_other = (numbers(each, "held") > 0) | (numbers(each, "acknowledged") + numbers(each, "captured") > 0)
+    return numbers(each, "msg_id")[(numbers(each, "left_unread") > 0) & ~has_other]
 
 
 def unfinished_holds(holds: pa.Table, copies: pa.Table) -> pa.Table:

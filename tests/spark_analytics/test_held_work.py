@@ -75,6 +75,25 @@ def test_an_order_that_only_a_script_has_left_unread_is_not_lost(tmp_path):
     assert handled["office"] == 3 and warnings_of(report) == []
 
 
+def test_orders_that_all_scripts_have_left_unread_are_reported(tmp_path):
+    async def scenario(members, _programs):
+        _, bakery, dairy = [await members.start(name) for name in ("shop", "bakery", "dairy")]
+        await trio.sleep(10)
+        async with (
+            bakery.subscribe("orders", keep_seat=False) as one,
+            dairy.subscribe("orders", keep_seat=False) as other,
+        ):
+            await trio.sleep(1)
+            await members.order(3, 0)
+            await anext(one)
+            await anext(other)
+        await trio.sleep(120)
+
+    _, report = report_of(tmp_path, scenario)
+    assert warnings_of(report) == [("unread", None)] and says(report, "orders: nobody has handled 2 reliable messages")
+    assert_same_in_rounds(tmp_path, report)
+
+
 def durable_readers(trouble):
     """The handler at office has ``trouble`` from the sixth order on. That at bakery starts late, and is slow."""
 
