@@ -27,7 +27,7 @@ class SeatState(Enum):
 class SeatEvent(Enum):
     """What changes the state of a seat."""
 
-    CLOSE = auto()
+    STOP = auto()
     """Its subscription takes no more messages."""
     LEAVE = auto()
     """Its program finishes no more messages."""
@@ -40,7 +40,7 @@ class SeatEvent(Enum):
 
 
 TRANSITIONS: Final[Mapping[tuple[SeatState, SeatEvent], SeatState]] = {
-    (SeatState.TAKEN, SeatEvent.CLOSE): SeatState.CLOSING,
+    (SeatState.TAKEN, SeatEvent.STOP): SeatState.CLOSING,
     (SeatState.CLOSING, SeatEvent.LEAVE): SeatState.LEFT,
     (SeatState.LEFT, SeatEvent.LEND): SeatState.LENT,
     (SeatState.LEFT, SeatEvent.REST): SeatState.RESTING,

@@ -18,7 +18,7 @@ def take_seat[C](table: SeatTable[C], name: str, owner: SeatOwner, serial: int =
 
     One that reconnects gets the backlog that it had under its ``serial``, and any other what `choose_seat` finds.
     """
-    log = table.log_of(name)
+    log = table.ensure_log(name)
     own = log.by_serial.get((owner.process, serial))
     if own is not None and own.owner == owner and own.awaits_reconnection:
         return _reconnect(table, own)
@@ -55,7 +55,7 @@ def _seat_after[C](
     for each in earlier:
         position.include(each.position)
     if len(earlier) > 1:
-        for message in table.open.values():  # one that its author has resent has a later offset in later seats
+        for message in table.open_messages.values():  # one that its author has resent has a later offset in later seats
             offsets = [offset for its, offset in message.places if its is log and position.owes(offset)]
             for again in offsets[1:]:
                 position.finish(range(again, again + 1))

@@ -65,7 +65,7 @@ class LogEntry(ABC):
         """Whether the reader is among those that lose messages first when space runs short."""
         return False
 
-    def may_give_way(self, lane: PeerSender) -> bool:
+    def is_evictable(self, lane: PeerSender) -> bool:
         """Whether eviction could take the message back from a reader that is absent."""
         return self.is_dispensable(lane)
 

@@ -72,7 +72,7 @@ class ProgramEndings:
 
     def _reject(self, arrival: Arrival, reason: str) -> None:
         self._states.stop_awaiting(arrival.message.id)
-        self._seats.table.close(arrival.message.id)
+        self._seats.table.close_message(arrival.message.id)
         self._scripts.forget([arrival.message.id])
         arrival.source.answer(arrival, "rejected", reason)
 

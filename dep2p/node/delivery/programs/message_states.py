@@ -123,7 +123,7 @@ class MessageStates:
 
     def verdict_of(self, message_id: bytes) -> ProgramVerdict | None:
         """Return the verdict of a `DECIDED` message, and None for any other."""
-        seated = self._table.open.get(message_id)
+        seated = self._table.open_messages.get(message_id)
         if seated is not None and seated.outcome is not None:  # perhaps from an earlier run
             return ProgramVerdict("rejected", seated.outcome) if seated.outcome else HANDLED
         return self._verdicts.of(message_id)
@@ -131,7 +131,7 @@ class MessageStates:
     @property
     def pending_count(self) -> int:
         """How many messages are in seats or with workers."""
-        return len(self._table.open) + len(self._workers)
+        return len(self._table.open_messages) + len(self._workers)
 
     @property
     def is_idle(self) -> bool:
@@ -180,7 +180,7 @@ class MessageStates:
 
     def unanswered_copy(self, message_id: bytes) -> Arrival | None:
         """Return the copy of a seated message that its author waits to hear of."""
-        entries = (log.memory.get(offset) for log, offset in self._table.open[message_id].places)
+        entries = (log.memory.get(offset) for log, offset in self._table.open_messages[message_id].places)
         waiting = (each.content.left for each in entries if each is not None)
         return next(filter(None, waiting), None) or self.last_awaiting(message_id)
 
@@ -222,7 +222,9 @@ class MessageStates:
     def decide(self, message_ids: Sequence[bytes], verdict: ProgramVerdict) -> None:
         """Make messages `DECIDED`, and answer their awaited copies. The caller then saves the seats."""
         self._verdicts.add(message_ids, verdict)
-        if not (self._awaited or self._table.open or self._workers):  # as with plain publishes, which are frequent
+        if not (
+            self._awaited or self._table.open_messages or self._workers
+        ):  # as with plain publishes, which are frequent
             return
         outcome = "" if verdict.kind == "handled" else verdict.reason or "the handler failed"
         for message_id in message_ids:
