@@ -12,6 +12,7 @@ import trio
 from msgspec.structs import replace
 
 from dep2p.errors import Dep2pError, PartitionMovedError, ProtocolError, QueueMessageNotFoundError, QueueNotFoundError
+from dep2p.errors.own_removal import reworded
 from dep2p.node.queues.broker.log_reader import not_stored
 from dep2p.node.queues.distributed.partial_change import with_what_is_done
 from dep2p.node.queues.distributed.replay import KeyedReplay
@@ -305,9 +306,10 @@ def moves_keys(queue: Queue, request: ReplayDeadLetters | DeleteDeadLetters) -> 
 
 
 def _away(error: Dep2pError, queue: Queue, partition: int) -> Dep2pError:
-    return type(error)(
+    return reworded(
+        error,
         f"the partition {partition} of {queue.name!r} is unreachable, so the result would be incomplete: query each "
-        f"partition by its own name (`dep2p queue route {queue.name}` lists the names). {error}"
+        f"partition by its own name (`dep2p queue route {queue.name}` lists the names). {error}",
     )
 
 

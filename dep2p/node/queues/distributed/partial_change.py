@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 
 from dep2p.errors import Dep2pError
+from dep2p.errors.own_removal import reworded
 from dep2p.protocols.queues.admin import AdminReply, MessageCount
 
 
@@ -16,7 +17,8 @@ def with_what_is_done(error: Exception, what: str, done: str, replies: Mapping[i
     counts = [each.messages for each in replies.values() if isinstance(each, MessageCount)]
     amount = f" ({sum(counts):,})" if counts else ""
     partitions = ("partition " if len(replies) == 1 else "partitions ") + ", ".join(map(str, sorted(replies)))
-    return type(error)(
+    return reworded(
+        error,
         f"{what}{amount} of {partitions} are already {done}, and those of the others may be. "
-        f"Repeat it when this is fixed: {error}"
+        f"Repeat it when this is fixed: {error}",
     )

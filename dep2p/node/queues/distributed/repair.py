@@ -24,6 +24,7 @@ from dep2p.errors import (
     QueueNotFoundError,
 )
 from dep2p.errors.outside_text import one_line
+from dep2p.errors.own_removal import reworded
 from dep2p.node.queues.broker.ownership import StoreOwnership
 from dep2p.node.queues.distributed.failover_sync import create_shard
 from dep2p.node.queues.distributed.moves import PartitionMoves
@@ -262,8 +263,8 @@ class ShardRepair:
         except UNREACHABLE_ERRORS as error:
             if force:
                 return True
-            raise type(error)(
-                f"{error}. If it is gone for good, name another node and use force: its messages are then lost"
+            raise reworded(
+                error, f"{error}. If it is gone for good, name another node and use force: its messages are then lost"
             ) from error
         if plan is None or plan.partition != partition:
             try:

@@ -22,6 +22,7 @@ from dep2p.errors import (
     QueueNotFoundError,
     StreamClosedError,
 )
+from dep2p.errors.own_removal import reworded
 from dep2p.node.queues.broker.receive import parse_handle, require_lasting
 from dep2p.node.queues.distributed.interfaces import MemberQueues, PlacementSource
 from dep2p.node.queues.distributed.partition_receives import PartitionReceives
@@ -284,7 +285,7 @@ class DistributedSimpleConsumer:
         if errors:
             error = errors[0]
             if isinstance(error, UNREACHABLE_ERRORS) and len(locations) > 1:
-                raise type(error)(f"{error}; not known to be acknowledged: {', '.join(unsure)}")
+                raise reworded(error, f"{error}; not known to be acknowledged: {', '.join(unsure)}")
             raise error
         for partition, of_shard in by_partition.items():
             if partition not in locations or partition in gone:
