@@ -21,7 +21,9 @@ def map_holds(events: pa.Table) -> Tables:
     columns = {name: rows[name] for name in ("msg_id", "node_id", "peer_id", "t")}
     columns["held"] = np.select([among(rows, "state", each) for each in (["held"], NEUTRAL_HOLDS)], [1, 0], -1)
     columns["left_to_repair"] = among(rows, "state", ["left_to_repair"])
+    columns["began"] = among(rows, "state", ["held"])  # unlike ``held``, it stays when a period stops carrying the row
     columns["left_unread"] = among(rows, "state", ["left_unread"])
+    columns["passed_on"] = among(rows, "state", ["passed_on"])
     columns["captured"] = among(rows, "state", ["captured"])
     columns["expired"] = among(rows, "state", ["expired"])
     columns["acknowledged"] = among(rows, "state", ["acknowledged"])
@@ -39,13 +41,17 @@ def _relays(rows: pa.Table) -> pa.Table:
     return shuffled(rows.select(["msg_id", "node_id", "t", "k"]).append_column("peer_id", neighbours), "msg_id")
 
 
-def unread_messages(holds: pa.Table) -> np.ndarray:
-    """Return the ids of the messages that scripts have left unread, and that no other reader has taken or may take."""
-    if not numbers(holds, "left_unread").any():
-        return np.zeros(0, dtype=np.int64)
-    each = grouped(holds, "msg_id", **sums("left_unread held acknowledged captured"))
-    has_other = (numbers(each, "held") > 0) | (numbers(each, "acknowledged") + numbers(each, "captured") > 0)
-    return numbers(each, "msg_id")[(numbers(each, "left_unread") > 0) & ~has_other]
+def left_by_all(holds: pa.Table) -> pa.Table:
+    """Return the holds that scripts have left unread, of the messages that had no other reader.
+
+    A reader whose hold has ended otherwise, or whose beginning or end is not among these rows, counts as another.
+    """
+    left = holds.filter(holds["left_unread"])
+    if not len(left):
+        return left
+    each = grouped(holds, "msg_id", **sums("began left_unread passed_on captured"))
+    has_other = numbers(each, "began") != numbers(each, "left_unread") + numbers(each, "passed_on")
+    return where(left, among(left, "msg_id", numbers(each, "msg_id")[~has_other & (numbers(each, "captured") == 0)]))
 
 
 def unfinished_holds(holds: pa.Table, copies: pa.Table) -> pa.Table:
