@@ -308,9 +308,8 @@ class DeliveryEvent(NetworkEvent, tag="delivery"):
     """A reliable message changed its state.
 
     At the sender: ``created``, ``sending`` (with ``attempt`` from 1), ``acknowledged``, ``failed``, ``expired``,
-    ``dropped``, ``left_to_repair``, ``passed_on``. At the receiver: ``received`` (given to the handler) and
-    ``repeated`` (a copy was recognised).
-    ``msg`` is the same at both ends unless a hub forwards it; ``position`` is the number in its id.
+    ``dropped``, ``left_to_repair``. At the receiver: ``received`` (given to the handler) and ``repeated`` (a copy was
+    recognised). ``msg`` is the same at both ends unless a hub forwards it; ``position`` is the number in its id.
     A publish has a ``topic``, and a direct message the ``name`` of its handler.
     """
 
@@ -330,8 +329,7 @@ class HoldEvent(NetworkEvent, tag="hold"):
     """This node keeps a published message. ``msg`` is its id in pub/sub, at its author and at every other holder.
 
     ``held``: the log keeps it for the reader ``peer``, or without one for readers that are not known yet. That ends
-    with ``acknowledged``, ``failed``, ``expired``, ``left_to_repair``, ``passed_on`` (to another member) or
-    ``left_unread`` (by a script that has ended, while the other copies are all for other members).
+    with ``acknowledged``, ``failed``, ``expired``, ``left_to_repair`` or ``passed_on`` (to another member).
     ``captured``: a ``queue`` has stored it. ``relayed``: the mesh has brought it, from the member in ``reason``.
     ``shared``: it has gone to a subscription group or an MQTT shared subscription that has workers at ``peer``.
     """

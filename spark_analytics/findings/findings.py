@@ -23,13 +23,7 @@ _SYMPTOMS: Final = ("partition", "loss-period", "undelivered", "lost-messages")
 """The kinds that count losses whatever caused them."""
 _CAUSES: Final = ("killed", "crash-loop", "restarted", "silent", "cut-off", "down", "stalled", "clock")
 """The kinds that say what happened to a machine. They precede others that have cost as much."""
-_LOSSES: Final = {
-    "slow-subscriber": "dropped",
-    "discarded": "dropped",
-    "dead-letters": "dead",
-    "rejecting": "missing",
-    "unread": "messages",
-}
+_LOSSES: Final = {"slow-subscriber": "dropped", "discarded": "dropped", "dead-letters": "dead", "rejecting": "missing"}
 """The evidence that counts a kind's losses, where that is not ``lost``."""
 
 
@@ -55,7 +49,7 @@ def _by_losses(items: list[Finding], figures: Figures, lost_publishes: int) -> l
     """Sort by losses, and then by delays. A symptom ranks only by the losses that no named cause explains."""
     missing = sum(topic["missing_deliveries"] for topic in figures["topics"])
     total = missing + sum(_lost(each) - lost_publishes for each in items if each.kind == "lost-messages")
-    explained = sum(_lost(each) for each in items if each.kind not in (*_SYMPTOMS, "dead-letters", "unread"))
+    explained = sum(_lost(each) for each in items if each.kind not in (*_SYMPTOMS, "dead-letters"))
     unexplained = max(0, total - explained)
     parted = sum(_lost(each) for each in items if each.kind == "partition")
 

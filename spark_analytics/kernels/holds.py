@@ -21,9 +21,6 @@ def map_holds(events: pa.Table) -> Tables:
     columns = {name: rows[name] for name in ("msg_id", "node_id", "peer_id", "t")}
     columns["held"] = np.select([among(rows, "state", each) for each in (["held"], NEUTRAL_HOLDS)], [1, 0], -1)
     columns["left_to_repair"] = among(rows, "state", ["left_to_repair"])
-    columns["began"] = among(rows, "state", ["held"])  # unlike ``held``, it stays when a period stops carrying the row
-    columns["left_unread"] = among(rows, "state", ["left_unread"])
-    columns["passed_on"] = among(rows, "state", ["passed_on"])
     columns["captured"] = among(rows, "state", ["captured"])
     columns["expired"] = among(rows, "state", ["expired"])
     columns["acknowledged"] = among(rows, "state", ["acknowledged"])
@@ -39,19 +36,6 @@ def _relays(rows: pa.Table) -> pa.Table:
     rows = rows.filter(pc.starts_with(rows["reason"], FORWARDED_BY))
     neighbours = keys_of(pc.utf8_slice_codeunits(rows["reason"], len(FORWARDED_BY)).combine_chunks())
     return shuffled(rows.select(["msg_id", "node_id", "t", "k"]).append_column("peer_id", neighbours), "msg_id")
-
-
-def left_by_all(holds: pa.Table) -> pa.Table:
-    """Return the holds that scripts have left unread, of the messages that had no other reader.
-
-    A reader whose hold has ended otherwise, or whose beginning or end is not among these rows, counts as another.
-    """
-    left = holds.filter(holds["left_unread"])
-    if not len(left):
-        return left
-    each = grouped(holds, "msg_id", **sums("began left_unread passed_on captured"))
-    has_other = numbers(each, "began") != numbers(each, "left_unread") + numbers(each, "passed_on")
-    return where(left, among(left, "msg_id", numbers(each, "msg_id")[~has_other & (numbers(each, "captured") == 0)]))
 
 
 def unfinished_holds(holds: pa.Table, copies: pa.Table) -> pa.Table:

@@ -13,7 +13,7 @@ from dep2p.spark_analytics.kernels.traffic import map_messages, map_rpcs, reduce
 
 _BY_TOPIC = {
     *("copies", "rejects", "validation", "discards", "recovered", "forwarded", "announced", "delivery_names"),
-    *("hops", "latency", "losses", "coverage", "publishers", "topic_sums", "unread"),
+    *("hops", "latency", "losses", "coverage", "publishers", "topic_sums"),
     *("unanswered", "answered", "rejected_by", "accepted_by"),
 }
 """The results that count messages by topic."""

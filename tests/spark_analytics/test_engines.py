@@ -52,8 +52,6 @@ def traces(tmp_path_factory: pytest.TempPathFactory) -> Path:
     verdicts = [schema.RejectEvent(1, "strict", 0, START_US, b"disputed", "t", "lenient", "validation failed")]
     write_node(base / "made", "strict", verdicts)
     write_node(base / "made", "lenient", [schema.DeliverEvent(1, "lenient", 0, START_US, b"disputed", "t", "author")])
-    holds = [schema.HoldEvent(1, "shop", 0, START_US, b"left", "t", each, "script") for each in ("held", "left_unread")]
-    write_node(base / "made", "shop", [schema.PublishEvent(1, "shop", 0, START_US, b"left", "t"), *holds])
     files = read_files(base / "made")
     name = max(files, key=lambda name: sum(event["kind"] == "duplicate" for event in files[name]))
     for event in files[name][len(files[name]) // 2 :]:

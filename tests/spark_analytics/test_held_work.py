@@ -5,9 +5,8 @@ import math
 import pytest
 import trio
 
-from dep2p.spark_analytics import dataframes, job
-from dep2p.spark_analytics.api import TraceSelection, analyze
-from dep2p.spark_analytics.metrics.analysis import AnalysisOptions
+from dep2p.spark_analytics import dataframes
+from dep2p.spark_analytics.api import analyze
 from tests.spark_analytics import planted_days
 from tests.spark_analytics.edited import read_files
 from tests.spark_analytics.fleet_truth import live_report
@@ -87,72 +86,6 @@ def test_an_order_that_only_a_script_has_left_unread_is_not_lost(tmp_path, reade
         if each["kind"] == "delivery"
     }
     assert states == {"created", "sending", "received", "repeated", "acknowledged", "passed_on"}
-
-
-def test_an_order_that_a_service_handles_after_its_deploy_is_not_unread_in_an_earlier_round(tmp_path):
-    async def scenario(members, _programs):
-        _, office, _ = [await members.start(name) for name in ("shop", "office", "bakery")]
-        await trio.sleep(10)
-        async with office.subscribe("orders", keep_seat=True) as orders:
-            await glance(members)
-            members.got["office"].add((await anext(orders)).body)
-        await trio.sleep(280)
-        with trio.move_on_after(100):
-            async with office.subscribe("orders", keep_seat=True) as orders:
-                async for order in orders:
-                    members.got["office"].add(order.body)
-
-    handled, report = report_of(tmp_path, scenario)
-    assert handled["office"] == 3 and warnings_of(report) == []
-    assert_same_in_rounds(tmp_path, report)
-
-
-def test_an_order_on_which_a_service_has_failed_is_not_blamed_on_a_script(tmp_path):
-    async def fail(_message):
-        raise ValueError("a bug")
-
-    async def scenario(members, _programs):
-        _, office, _ = [await members.start(name) for name in ("shop", "office", "bakery")]
-        office.on_message("orders")(fail)
-        await trio.sleep(10)
-        await glance(members)
-        await trio.sleep(120)
-
-    kinds = {kind for kind, _ in warnings_of(report_of(tmp_path, scenario)[1])}
-    assert "lost-messages" in kinds and "unread" not in kinds
-
-
-def test_orders_that_all_scripts_have_left_unread_are_reported(local_engine, tmp_path):
-    ids = {}
-
-    async def scenario(members, _programs):
-        shop, _, bakery, dairy = [await members.start(name) for name in ("shop", "office", "bakery", "dairy")]
-        ids.update({name: node.peer_id for name, node in members.nodes.items()})
-        await trio.sleep(10)
-        async with (
-            bakery.subscribe("orders.*", keep_seat=False) as one,
-            dairy.subscribe("orders.*", keep_seat=False) as other,
-        ):
-            await trio.sleep(1)
-            for number in range(30):
-                await shop.publish_reliably(f"orders.{number}", b"bread")
-            await anext(one)
-            await anext(other)
-        await trio.sleep(120)
-
-    def unread(**options):
-        found = job.report_of(local_engine, silver, job.ReportOptions(AnalysisOptions(**options)), [])
-        return [each.evidence for each in found.findings if each.kind == "unread"]
-
-    _, report = report_of(tmp_path, scenario)
-    assert warnings_of(report) == [("unread", None)]
-    assert says(report, "nobody has handled 29 reliable messages") and says(report, "; 1 for orders.1;")
-    assert_same_in_rounds(tmp_path, report)
-    silver = str(tmp_path / "compacted")
-    local_engine.compact([str(tmp_path / "traces")], silver)
-    assert unread(groups=("orders.*",)) == [{"messages": 29, "unread_for": {"orders.*": 29}}]
-    of_bakery, of_office = (unread(selection=TraceSelection(nodes=[str(ids[name])])) for name in ("bakery", "office"))
-    assert of_bakery == unread() and of_office == []
 
 
 def durable_readers(trouble):

@@ -8,9 +8,8 @@ import trio
 from dep2p.errors import ProtocolError
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.node.delivery.arrival import Arrival, message_of_record
-from dep2p.node.delivery.receipts import Receipt, Statuses, is_left_to_other_readers
+from dep2p.node.delivery.receipts import Receipt, Statuses
 from dep2p.node.delivery.sending.sender import PeerSender
-from dep2p.node.pubsub.logged import mark_of
 from dep2p.node.tracing.backlogs import Backlog
 from dep2p.node.tracing.event_log import TraceLog
 from dep2p.protocols.delivery.lanes import (
@@ -86,7 +85,7 @@ def member_backlogs(
 
 def _word_for(message: Receipt, state: DeliveryState) -> str | None:
     word = _STATES.get(state)
-    if word == "failed" and (message.reason == PASSED_ON or is_left_to_other_readers(message)):
+    if word == "failed" and (message.reason == PASSED_ON or message.is_left_to_other_readers):
         return "passed_on"
     return "left_to_repair" if message.is_spare and word in ("failed", "expired") else word
 
@@ -107,9 +106,6 @@ def trace_hold(log: TraceLog, message: Receipt, state: DeliveryState, realm: Rea
         return
     if reader == log.node and not outer.group:  # a job that stays here tells that no other worker misses it
         return
-    # This node's own readers have no holds. If it has one, a report could not tell that nobody has the message.
-    if word == "passed_on" and is_left_to_other_readers(message) and mark_of(log.node) not in (outer.sent_to or b""):
-        word = "left_unread"
     author, word = peer_id_bytes(PeerId(outer.author or log.node)), "held" if word == "created" else word
     reason = None if word in ("held", "acknowledged") else message.reason
     for record in records:
