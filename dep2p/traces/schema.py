@@ -332,6 +332,7 @@ class HoldEvent(NetworkEvent, tag="hold"):
     with ``acknowledged``, ``failed``, ``expired``, ``left_to_repair`` or ``passed_on`` (to another member).
     ``captured``: a ``queue`` has stored it. ``relayed``: the mesh has brought it, from the member in ``reason``.
     ``shared``: it has gone to a subscription group or an MQTT shared subscription that has workers at ``peer``.
+    ``pooled``: offline subscribers share one copy of it, and each gets its ``held`` only when it returns.
     """
 
     msg: bytes

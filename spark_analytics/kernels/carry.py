@@ -8,6 +8,7 @@ import numpy as np
 import pyarrow as pa
 
 from dep2p.spark_analytics.ingest.dates import DAY_US
+from dep2p.spark_analytics.ingest.screen import T_END_US
 from dep2p.spark_analytics.kernels.apps import ENDS
 from dep2p.spark_analytics.kernels.holds import unfinished_holds
 from dep2p.spark_analytics.kernels.measure import reduce_partition
@@ -58,6 +59,7 @@ def reduce_period(scope: PassScope, end_us: int, rows: Tables) -> Tables:
     spreading = np.concatenate([numbers(each, "msg_id")[numbers(each, "t") >= end_us - QUIET_US] for each in timed])
     holds = unfinished_holds(rows["hold_rows"], rows["copy_rows"])
     spreading = np.append(spreading, numbers(holds, "msg_id")[numbers(holds, "t") >= end_us - HOLD_US_MAX])
+    spreading = np.append(spreading, _pooled_until_a_return(rows["hold_rows"], scope, end_us))
     keys = rows["key_rows"]
     held = {name: among(rows[name], "msg_id", spreading) for name in _PUBSUB} | {
         "sent_rows": _is_open(rows["sent_rows"], "node_id peer_id", ENDS, end_us),
@@ -113,6 +115,17 @@ def carried_since(stored: Tables, end_us: int) -> int:
 
 def _carried(stored: Tables) -> Tables:
     return {name.removeprefix(CARRIED): rows for name, rows in stored.items() if name.startswith(CARRIED)}
+
+
+def _pooled_until_a_return(holds: pa.Table, scope: PassScope, end_us: int) -> np.ndarray:
+    """Return the ids of the messages that were pooled during an outage from which a member returns in a later period.
+
+    They are due at that member, which has no hold of its own yet. A member that stays off keeps none carried.
+    """
+    _, _, since, until = scope.outages
+    since_us = since[(end_us - QUIET_US <= until) & (until < T_END_US)].min(initial=T_END_US)
+    is_carried = numbers(holds, "pooled") & (numbers(holds, "t") >= max(since_us, end_us - HOLD_US_MAX))
+    return numbers(holds, "msg_id")[is_carried]
 
 
 def _is_open(rows: pa.Table, receiver: str, ends: tuple[str, ...], end_us: int) -> np.ndarray:

@@ -10,7 +10,7 @@ from dep2p.spark_analytics.kernels.scope import is_kind, of_kinds
 from dep2p.traces.schema import FORWARDED_BY
 
 FAILED_HOLDS = ("failed", "expired")
-NEUTRAL_HOLDS = ("captured", "shared", "relayed")
+NEUTRAL_HOLDS = ("captured", "shared", "relayed", "pooled")
 """The states that neither begin nor end a hold."""
 
 
@@ -21,6 +21,7 @@ def map_holds(events: pa.Table) -> Tables:
     columns = {name: rows[name] for name in ("msg_id", "node_id", "peer_id", "t")}
     columns["held"] = np.select([among(rows, "state", each) for each in (["held"], NEUTRAL_HOLDS)], [1, 0], -1)
     columns["left_to_repair"] = among(rows, "state", ["left_to_repair"])
+    columns["pooled"] = among(rows, "state", ["pooled"])
     columns["captured"] = among(rows, "state", ["captured"])
     columns["expired"] = among(rows, "state", ["expired"])
     columns["acknowledged"] = among(rows, "state", ["acknowledged"])

@@ -1,12 +1,16 @@
 """The report names the member that holds the work up, and no healthy one."""
 
 import math
+from collections import Counter
 
 import pytest
 import trio
 
+from dep2p.protocols.delivery.crowds import OWN_COPIES_MAX
 from dep2p.spark_analytics import dataframes
 from dep2p.spark_analytics.api import analyze
+from dep2p.spark_analytics.kernels import carry
+from dep2p.spark_analytics.rollup import stored_periods
 from tests.spark_analytics import planted_days
 from tests.spark_analytics.edited import read_files
 from tests.spark_analytics.fleet_truth import live_report
@@ -86,6 +90,46 @@ def test_an_order_that_only_a_script_has_left_unread_is_not_lost(tmp_path, reade
         if each["kind"] == "delivery"
     }
     assert states == {"created", "sending", "received", "repeated", "acknowledged", "passed_on"}
+
+
+def power_cut(*, is_mended):
+    """More subscribers are off than get copies of their own, while three orders are published."""
+
+    async def scenario(members, _programs):
+        sensors = [f"sensor{number}" for number in range(OWN_COPIES_MAX + 1)]
+        for name in ("shop", "office", *sensors):
+            await members.start(name, reads=name in sensors)
+        await trio.sleep(10)
+        await members.stop(*sensors)
+        await trio.sleep(20)
+        await members.order(3, 0)
+        await trio.sleep(100)
+        for name in sensors if is_mended else ():
+            await members.start(name, reads=True)
+        await trio.sleep(40)
+
+    return scenario
+
+
+def test_a_crowd_that_returns_in_a_later_round_has_lost_nothing(tmp_path):
+    handled, report = report_of(tmp_path, power_cut(is_mended=True))
+    assert list(handled.values()) == [3] * (OWN_COPIES_MAX + 1) and warnings_of(report) == []
+    assert_same_in_rounds(tmp_path, report)
+
+
+def test_rounds_do_not_carry_the_orders_of_a_crowd_that_never_returns(tmp_path, monkeypatch):
+    _, report = report_of(tmp_path, power_cut(is_mended=False))
+    pooled, carried = Counter(), Counter()
+
+    def counting(scope, end_us, rows):
+        found = carry.reduce_period(scope, end_us, rows)
+        pooled[end_us] += sum(rows["hold_rows"]["pooled"].to_pylist())
+        carried[end_us] += len(found[carry.CARRIED + "hold_rows"])
+        return found
+
+    monkeypatch.setattr(stored_periods, "reduce_period", counting)
+    assert_same_in_rounds(tmp_path, report)
+    assert max(pooled.values()) == 3 and carried[max(carried)] == 0
 
 
 def durable_readers(trouble):

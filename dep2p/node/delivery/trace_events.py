@@ -113,6 +113,13 @@ def trace_hold(log: TraceLog, message: Receipt, state: DeliveryState, realm: Rea
             log.put(schema.HoldEvent(V, log.node, 0, log.t_us(), msg, record.topic, word, reader, reason, realm=realm))
 
 
+def trace_pooled(log: TraceLog, message: Receipt, realm: RealmId) -> None:
+    """Trace that the outbox keeps one copy of a publish for offline subscribers. Each gets a hold when it returns."""
+    record = decode_topic_record(message.body)
+    if log.is_sampled(msg := message_of_record(peer_id_bytes(PeerId(record.author or log.node)), record).id):
+        log.put(schema.HoldEvent(V, log.node, 0, log.t_us(), msg, record.topic, "pooled", realm=realm))
+
+
 class TracedStatuses(Statuses):
     """Writes the changes of state of reliable messages, at their sender, to a trace."""
 

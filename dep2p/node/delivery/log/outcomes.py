@@ -35,7 +35,9 @@ from dep2p.protocols.delivery.lanes import (
     UNASKED_LANE,
     UNAWAITED_LANES,
     UNLISTED_LANES,
+    ReaderPool,
     has_link,
+    owner_named,
 )
 from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.protocols.delivery.records import NOT_CAPTURED, PASSED_ON
@@ -75,6 +77,10 @@ class LogOutcomes:
             self._counts["topic_copies_accepted"] += 1
         if self.watchers:
             self.notify_watchers(receipt, DeliveryState.CREATED)
+        if self._context.trace_log is not None and owner_named(receipt.peer) is ReaderPool.ABSENT:
+            from dep2p.node.delivery.trace_events import trace_pooled
+
+            trace_pooled(self._context.trace_log, receipt, self._context.realm_id)
 
     def acknowledged(self, lane: PeerSender, receipts: list[Receipt]) -> None:
         """Delete acknowledged messages from the store, count them, and report them to the watchers of state changes."""
