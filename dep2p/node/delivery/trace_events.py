@@ -8,7 +8,7 @@ import trio
 from dep2p.errors import ProtocolError
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.node.delivery.arrival import Arrival, message_of_record
-from dep2p.node.delivery.receipts import Receipt, Statuses
+from dep2p.node.delivery.receipts import Receipt, Statuses, is_left_to_other_readers
 from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.node.tracing.backlogs import Backlog
 from dep2p.node.tracing.event_log import TraceLog
@@ -85,7 +85,7 @@ def member_backlogs(
 
 def _word_for(message: Receipt, state: DeliveryState) -> str | None:
     word = _STATES.get(state)
-    if word == "failed" and (message.reason == PASSED_ON or message.is_left_to_other_readers):
+    if word == "failed" and (message.reason == PASSED_ON or is_left_to_other_readers(message)):
         return "passed_on"
     return "left_to_repair" if message.is_spare and word in ("failed", "expired") else word
 

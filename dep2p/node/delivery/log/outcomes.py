@@ -24,7 +24,7 @@ from dep2p.node.delivery.context import DeliveryContext
 from dep2p.node.delivery.log.losses import LossRecorder
 from dep2p.node.delivery.log.moving_receipts import MovingReceipts
 from dep2p.node.delivery.log.topic_side import TopicSide
-from dep2p.node.delivery.receipts import EXPENDABLE, FOR_SLEEPER, Receipt, Statuses
+from dep2p.node.delivery.receipts import EXPENDABLE, FOR_SLEEPER, Receipt, Statuses, is_left_to_other_readers
 from dep2p.node.delivery.sending.late_acknowledgements import UnconfirmedLosses
 from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.protocols.delivery.lanes import (
@@ -207,7 +207,7 @@ def _harmless_end(message: Receipt) -> str:
         return "parcels_left_to_author"  # which keeps its messages until the reader has confirmed them
     if message.flags & EXPENDABLE:
         return "messages_dropped_lagging"
-    if message.is_left_to_other_readers:
+    if is_left_to_other_readers(message):
         return "messages_passed_on"
     if message.flags & FOR_SLEEPER and not message.was_refused:
         return _MISSED_BY_SLEEPER
