@@ -11,7 +11,7 @@ import trio
 from tests.daemon.mqtt.world import RawClient, connect_packet, packet, string
 
 MOSQUITTO = shutil.which("mosquitto") or shutil.which("/usr/sbin/mosquitto")
-pytestmark = [pytest.mark.real, pytest.mark.needs(MOSQUITTO, reason="needs Mosquitto")]
+WITH_MOSQUITTO = [pytest.mark.real, pytest.mark.needs(MOSQUITTO, reason="needs Mosquitto")]
 WAIT_S = 60
 
 

@@ -13,6 +13,7 @@ from bench.harness.servers import free_port
 from dep2p.cli.commands.mosquitto_conf import import_mosquitto
 from tests.daemon.mqtt.beside_mosquitto_setup import (
     WAIT_S,
+    WITH_MOSQUITTO,
     certificate,
     dial,
     log_in,
@@ -22,6 +23,8 @@ from tests.daemon.mqtt.beside_mosquitto_setup import (
 )
 from tests.daemon.mqtt.logins_setup import password_line
 from tests.daemon.mqtt.world import RawClient, connect_packet, open_sites
+
+pytestmark = WITH_MOSQUITTO
 
 NAMES = ["a", "b.c", "d é", "*", "+", "#"]
 LEVELS = ["a", "b.c", "d é", "*", "$x"]

@@ -21,7 +21,7 @@ from tests.daemon.mqtt.beside_mosquitto_setup import (
 )
 from tests.daemon.mqtt.world import Site
 
-pytestmark = beside.pytestmark
+pytestmark = beside.WITH_MOSQUITTO
 
 THIN_EDGE = """
 per_listener_settings true
