@@ -4,9 +4,12 @@ import sys
 
 import trio
 
-from dep2p.host.host import LibP2PHost
 from dep2p.host.interface import ByteStream
+from dep2p.host.libp2p_import import import_libp2p
 from dep2p.identity import Identity
+
+import_libp2p()  # as a node does: a plain import needs libraries that an installation lacks
+from dep2p.host.host import LibP2PHost  # noqa: E402
 
 
 async def echo(stream: ByteStream) -> None:

@@ -11,10 +11,13 @@ import trio
 
 from dep2p.base.limits import Limits
 from dep2p.errors import Dep2pError
-from dep2p.host.host import HostOptions, LibP2PHost
 from dep2p.host.interface import ByteStream
+from dep2p.host.libp2p_import import import_libp2p
 from dep2p.identity import Identity
 from dep2p.types import PeerId
+
+import_libp2p()  # as a node does: a plain import needs libraries that an installation lacks
+from dep2p.host.host import HostOptions, LibP2PHost  # noqa: E402
 
 DATA = bytes(100_000)
 
