@@ -22,7 +22,8 @@ class ErrorTail:
     """
 
     def __init__(self) -> None:
-        read_end, self.pipe = os.pipe()
+        read_end, write_end = os.pipe()
+        self.pipe: int = write_end
         self._mark = secrets.token_hex(16).encode()
         self._kept = b""
         self._is_read = threading.Event()

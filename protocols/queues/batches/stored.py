@@ -65,11 +65,11 @@ class JobRun:
     __slots__ = ("batch", "count", "ended", "first", "first_seq", "partition")
 
     def __init__(self, batch: "StoredBatch", first: int, count: int, partition: int, first_seq: int) -> None:
-        self.batch = batch
-        self.first = first
-        self.count = count
-        self.partition = partition
-        self.first_seq = first_seq
+        self.batch: StoredBatch = batch
+        self.first: int = first
+        self.count: int = count
+        self.partition: int = partition
+        self.first_seq: int = first_seq
         self.ended: int = 0
         """A bit for each job that has its outcome."""
 
