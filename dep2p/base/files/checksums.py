@@ -1,4 +1,4 @@
-"""The checksums of stored data: of a row in a database, of a text file, and of a binary file.
+"""The checksums of stored data: of a row in a database, and of a text file. digests.py has that of a binary file.
 
 They find accidents, such as a flipped bit or a cut file. Whoever can write the data can write its checksum too.
 
@@ -8,7 +8,6 @@ in a second file would be stale then.
 """
 
 import codecs
-import hashlib
 import zlib
 from typing import Final
 
@@ -16,7 +15,6 @@ from dep2p.base.files.bounded_files import UTF16_MARKS
 
 _LINE_BYTES: Final = 33
 _BITS: Final = bytes.maketrans(b"01", b" \t")
-_DIGEST_BYTES: Final = 32
 
 
 class ChecksumError(ValueError):
@@ -59,16 +57,3 @@ def checked_text(content: bytes) -> bytes:
             "empty and is the checksum"
         )
     return text
-
-
-def with_digest(header: bytes, body: bytes) -> bytes:
-    """Return the content of a binary file: a line that names its format, the SHA-256 of the body, and the body."""
-    return header + hashlib.sha256(body).digest() + body
-
-
-def checked_body(header: bytes, content: bytes) -> bytes:
-    """Return the body of a file that `with_digest` made. Raises ChecksumError."""
-    body = content[len(header) + _DIGEST_BYTES :]
-    if content != with_digest(header, body):
-        raise ChecksumError("its checksum is wrong")
-    return body

@@ -5,7 +5,7 @@ from typing import Final
 
 import msgspec
 
-from dep2p.base.files.checksums import checked_body, with_digest
+from dep2p.base.files.digests import checked_body, with_digest
 from dep2p.base.files.formats import ADDRESS_BOOK
 from dep2p.base.files.private_file import replace_private_file
 from dep2p.protocols.realm.address_book import BookContents

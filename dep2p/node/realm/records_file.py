@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Final
 
 from dep2p.base.files.bounded_files import STATE_FILE_BYTES_MAX, read_bytes
-from dep2p.base.files.checksums import ChecksumError, checked_body, with_digest
+from dep2p.base.files.checksums import ChecksumError
+from dep2p.base.files.digests import checked_body, with_digest
 from dep2p.base.files.formats import MEMBERS
 from dep2p.base.files.private_file import replace_private_file
 from dep2p.protocols.addresses.dialable import AddressScope

@@ -13,7 +13,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from dep2p.base.files.checksums import ChecksumError, checked_body, with_digest
+from dep2p.base.files.checksums import ChecksumError
+from dep2p.base.files.digests import checked_body, with_digest
 from dep2p.base.files.formats import LEDGER
 from dep2p.base.files.private_file import replace_private_file
 from dep2p.base.system.files import open_descriptor, sync_directory
