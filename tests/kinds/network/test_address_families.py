@@ -71,7 +71,8 @@ def test_a_phone_reaches_a_mapped_port_through_nat64_and_a_closed_home_as_the_ta
     if transport == "tcp":
         assert direct_path(bob, cy).startswith("/ip4/44.128.4.2/")
     else:
-        assert bob.path_to(cy)[0] == "relayed"
+        # Either side's dial can win, and bob knows cy's by its address behind the NAT64 prefix.
+        assert direct_path(bob, cy).startswith(("/ip4/44.128.4.2/", "/ip6/64:ff9b::2c80:402/"))
 
 
 @pytest.mark.long
