@@ -33,6 +33,11 @@ def test_a_further_seed_keeps_the_rules(number):
     check(FIRST_OF_MANY + number)
 
 
+@pytest.mark.long
+def test_check_may_name_the_retry_for_which_an_expansion_waits():
+    check(1_992_972_081)
+
+
 def test_a_seed_takes_the_same_course_each_time():
     first, second = [], []
     for events in (first, second):
