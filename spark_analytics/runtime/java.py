@@ -27,8 +27,7 @@ _OPENS: Final = (
     *("java.base/java.lang", "java.base/java.lang.invoke", "java.base/java.lang.reflect", "java.base/java.io"),
     *("java.base/java.net", "java.base/java.nio", "java.base/java.util", "java.base/java.util.concurrent"),
     *("java.base/java.util.concurrent.atomic", "java.base/jdk.internal.ref", "java.base/sun.nio.ch"),
-    *("java.base/sun.nio.cs", "java.base/sun.security.action", "java.base/sun.util.calendar"),
-    "java.security.jgss/sun.security.krb5",
+    *("java.base/sun.nio.cs", "java.base/sun.util.calendar", "java.security.jgss/sun.security.krb5"),
 )
 _START_TIMEOUT_S: Final = 120.0
 _END_TIMEOUT_S: Final = 20.0
@@ -284,6 +283,8 @@ def _launch(java: Java, memory: str, *, lean: bool) -> list[str]:
     command.append("-XX:-DontCompileHugeMethods")
     command.append("-XX:MetaspaceSize=256m")  # Spark's classes: without it the first of them cost whole collections
     command += ["-XX:+IgnoreUnrecognizedVMOptions", *(f"--add-opens={name}=ALL-UNNAMED" for name in _OPENS)]
+    if java.version.startswith(("17", "21")):  # Java 25 lacks this package, and would warn at each start
+        command.append("--add-opens=java.base/sun.security.action=ALL-UNNAMED")
     command += ["-Dio.netty.tryReflectionSetAccessible=true", "-Dio.netty.allocator.type=pooled"]
     return [*command, "--sun-misc-unsafe-memory-access=allow", "--enable-native-access=ALL-UNNAMED"]
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -63,6 +64,8 @@ def default_cache_dir() -> Path:
 def open_session(options: SparkOptions = SparkOptions()) -> "SparkSession":
     """Open a Spark session. Raises `JavaError`, `UnreachableError` and ``ValueError`` for a Spark Connect URL, and what
     Spark raises."""
+    # PySpark advises a pandas before 3, which nobody can follow, since dep2p requires 3.
+    warnings.filterwarnings("ignore", "PySpark does not yet fully support pandas", FutureWarning)
     if options.remote is not None:
         reach(options.remote)
         _imports()

@@ -1,6 +1,7 @@
 """Java is found, and told when it is not; a JVM of the packaged runtime, with nothing on the PATH, does a job."""
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -112,5 +113,5 @@ def test_the_packaged_runtime_does_a_whole_report_with_no_java_on_the_path(tmp_p
         [*command, "--master", "local[1]", "--memory", "1g"], env=environ, capture_output=True, text=True, check=False
     )
     assert done.returncode == 0, done.stderr
-    assert "WARN" not in done.stderr and "Exception" not in done.stderr
+    assert not re.search("WARN|Warning|Exception", done.stderr), done.stderr
     assert (tmp_path / "out/report.html").stat().st_size > 10_000
