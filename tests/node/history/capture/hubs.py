@@ -14,6 +14,17 @@ ROUND_S = 7
 """Enough for the copies to compare once."""
 
 
+def _forgets(node, peer):
+    """Let a node forget a member; False if it still takes that member for connected."""
+    try:
+        node.forget_member(peer)
+    except ValueError as error:
+        if "is connected" not in str(error):
+            raise
+        return False
+    return True
+
+
 class Hubs:
     def __init__(self, nursery, folder):
         self.nursery, self.network, self._folder = nursery, MemoryNetwork(), folder
@@ -65,7 +76,9 @@ class Hubs:
 
     async def forget(self, node):
         for each in self.nodes:
-            each.forget_member(node.peer_id)
+            with trio.fail_after(60):  # a leaf learns of its hub's end only from its next hub
+                while not _forgets(each, node.peer_id):  # noqa: ASYNC110 - in virtual time
+                    await trio.sleep(1)
         for each in self.clients:
             await each.forget_member(node.peer_id)
         await trio.sleep(ROUND_S)
