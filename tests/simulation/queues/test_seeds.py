@@ -22,7 +22,9 @@ def check(seed):
     assert any(run.is_done for job in history.jobs.values() for run in job.runs)
 
 
-@pytest.mark.parametrize("seed", [*range(24), 71_200_039, 71_200_086, 174_096, 174_098, 179_095, 179_098, 192_192])
+@pytest.mark.parametrize(
+    "seed", [*range(24), 71_200_039, 71_200_086, 174_096, 174_098, 179_095, 179_098, 192_192, 1_992_971_844]
+)
 def test_a_seed_keeps_the_rules(seed):
     check(seed)
 
