@@ -152,6 +152,11 @@ class Consumer(ABC):
     def set_ready(self, max_in_flight: int) -> None:
         """Set the number of messages that may be held; 0 takes no more. Those that are held stay."""
 
+    def keep_partitions(self) -> None:
+        """Let an exclusive consumer's `aclose` keep its partitions, as a crash would. Call it only if the node stops
+        while a program still works on a message, since no other worker may begin that key meanwhile."""
+        return
+
     @abstractmethod
     async def aclose(self) -> None:
         """Release the held messages and close. Idempotent."""

@@ -68,6 +68,10 @@ class Port(Protocol):
         """Leave the channel, once no message is being processed."""
         ...
 
+    async def detach(self) -> None:
+        """End without leaving the channel, so that the broker keeps the locks as after a lost link."""
+        ...
+
 
 class _Open:
     """A delivery that has no result yet."""
@@ -118,6 +122,7 @@ class ExclusiveConsumer(Consumer):
         self._is_stepping = False
         self._is_linked = False
         self._is_leaving = False
+        self._keeps_partitions = False
         self._liveness = LivenessTimer()
         self._scope = trio.CancelScope()
 
@@ -322,9 +327,12 @@ class ExclusiveConsumer(Consumer):
                 return
             await self._idle.park()
 
+    def keep_partitions(self) -> None:
+        self._keeps_partitions = True
+
     async def aclose(self) -> None:
-        """Close. Messages that wait here are released without an attempt. Messages that the app holds go to other
-        consumers at once: no handler may work on them any more."""
+        """Close. Messages that wait here are released without an attempt. Without `keep_partitions`, messages that the
+        app holds go to other consumers at once: no handler may work on them any more."""
         if self.error is None:
             for delivery in reversed(self._inbox):
                 self._results.setdefault((delivery.partition, delivery.epoch), []).append(
@@ -332,7 +340,7 @@ class ExclusiveConsumer(Consumer):
                 )
             self._flush()
             self._is_leaving = True
-            await self._port.leave()
+            await (self._port.detach() if self._keeps_partitions else self._port.leave())
             self.close(QueueConsumerClosedError("the consumer was closed"))
         await trio.lowlevel.checkpoint()
 

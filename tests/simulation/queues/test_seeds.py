@@ -40,16 +40,6 @@ def test_check_may_name_the_retry_for_which_an_expansion_waits():
     check(1_992_972_081)
 
 
-@pytest.mark.long
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="a daemon that stops gives a busy loop's partitions up")
-def test_a_loop_keeps_its_partitions_through_a_restart_of_its_daemon():
-    """`OrderedConsumer.aclose` leaves the group although the program still runs a job, so its keepalives come too late.
-
-    Another worker then begins that job beside it. After a kill of the daemon, the keepalives do keep the partitions.
-    """
-    check(1_992_971_944)
-
-
 def test_a_seed_takes_the_same_course_each_time():
     first, second = [], []
     for events in (first, second):

@@ -87,6 +87,8 @@ class WatchedConsumer:
             self.consumer.on_recall()
         with trio.move_on_after(timeout_s if self._holds_any() else 0):
             await self._wound_down.wait()
+        if not self._wound_down.is_set() and self._holds_any():  # the program may work on without its daemon
+            self.consumer.keep_partitions()
         if not self._wound_down.is_set() and (unread := self.receipts.unread_at_stop()):
             self.stop(unread)
             self.consumer.write_results()

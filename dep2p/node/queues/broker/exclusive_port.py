@@ -76,3 +76,7 @@ class LocalPort:
         """See `Port`."""
         self._member.is_leaving = True
         await self._member.aclose()
+
+    async def detach(self) -> None:
+        """See `Port`."""
+        await self._member.aclose()

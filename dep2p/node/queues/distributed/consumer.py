@@ -333,6 +333,12 @@ class DistributedConsumer(Consumer):
             if shard.retired_s and self.is_exclusive:
                 self.handovers.given.add(trio.current_time() - shard.retired_s)
 
+    def keep_partitions(self) -> None:
+        self._token.keep_partitions()
+        for shard in self._running:
+            if shard.consumer is not None:
+                shard.consumer.keep_partitions()
+
     async def aclose(self) -> None:
         """Close. Messages that were not settled go to other consumers at once: no handler may work on them any more."""
         if self.error is None:

@@ -281,6 +281,9 @@ class FollowingConsumer(Consumer):
         """Offer the further members of an exclusive consumer, such as ``partitions``."""
         return getattr(self._present, name)
 
+    def keep_partitions(self) -> None:
+        self._present.keep_partitions()
+
     async def aclose(self) -> None:
         self._life.cancel()
         await self._present.aclose()

@@ -78,6 +78,10 @@ class RemotePort(RemoteConsumer):
         """See `Port`."""
         await self.aclose()
 
+    async def detach(self) -> None:
+        """See `Port`. The broker notices it when the link closes."""
+        await self._end(unsubscribes=False)
+
     def _put(self, encode: Callable[[int], bytes]) -> bool:
         link = self._link
         if link is None or link.error is not None or not self._is_subscribed:

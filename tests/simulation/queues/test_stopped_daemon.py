@@ -1,0 +1,61 @@
+"""A daemon stops cleanly while its program runs a job of an exclusive channel, and another member's worker waits."""
+
+import pytest
+import trio
+
+from dep2p.protocols.queues.options import QueueOptions
+from tests.simulation.fleet import Fleet
+from tests.simulation.history import History
+from tests.simulation.plan import Plan
+from tests.simulation.virtual import run_in_world
+
+BUSY, OTHER = 0, 1
+
+
+def seconds_until_the_other_begins(*, broker, is_distributed=False, finishes=False):
+    """Count from the start of the stop. The busy worker's daemon is back at once."""
+    history, found = History(Plan(seed=2, machines=3, hubs=3), None), []
+
+    async def day(world):
+        fleet = Fleet(world, history)
+        for number in range(3):
+            await fleet.install(number)
+            async with fleet.client(number) as client:
+                await client.join_realm(*await fleet.invite(number))
+            await trio.sleep(5)
+        async with fleet.client(broker) as owner, fleet.client(BUSY) as one, fleet.client(OTHER) as other:
+            nodes = [fleet.peers[broker]] if is_distributed else []
+            jobs = await owner.queues.of().create("jobs", QueueOptions(order="strict"), nodes=nodes)
+            for body in (b"1", b"2"):
+                await jobs.publish(body, key="k")
+            ours, theirs = (each.queues.of().at(fleet.peers[broker]) for each in (one, other))
+            async with ours.consume("jobs", "c", exclusive=True) as busy:
+                job = await anext(busy)
+                async with theirs.consume("jobs", "c", exclusive=True) as waiting, trio.open_nursery() as nursery:
+
+                    async def restart():
+                        await world.stop_node(BUSY, kill=False)
+                        await world.start_node(BUSY)
+
+                    await trio.sleep(2)
+                    began_s = trio.current_time()
+                    nursery.start_soon(restart)
+                    if finishes:
+                        await trio.sleep(1)
+                        await job.finish()
+                    with trio.fail_after(120):
+                        await anext(waiting)
+                    found.append(trio.current_time() - began_s)
+
+    run_in_world(day, history)
+    return found[0]
+
+
+@pytest.mark.parametrize(("broker", "is_distributed"), [(BUSY, False), (2, False), (2, True)])
+def test_a_busy_loop_keeps_its_key_for_about_a_lease(broker, is_distributed):
+    waited_s = seconds_until_the_other_begins(broker=broker, is_distributed=is_distributed)
+    assert waited_s == pytest.approx(QueueOptions().lease_s + 5, abs=10)
+
+
+def test_a_loop_that_finishes_during_the_stop_gives_its_key_up_at_once():
+    assert seconds_until_the_other_begins(broker=2, finishes=True) < 5
