@@ -1,8 +1,11 @@
 """A daemon stops cleanly while its program runs a job of an exclusive channel, and another member's worker waits."""
 
+from contextlib import asynccontextmanager
+
 import pytest
 import trio
 
+from dep2p.daemon.api.resources.queue_consumers import ConsumerTable
 from dep2p.protocols.queues.options import QueueOptions
 from tests.simulation.fleet import Fleet
 from tests.simulation.history import History
@@ -12,8 +15,29 @@ from tests.simulation.virtual import run_in_world
 BUSY, OTHER = 0, 1
 
 
-def seconds_until_the_other_begins(*, broker, is_distributed=False, finishes=False):
-    """Count from the start of the stop. The busy worker's daemon is back at once."""
+@asynccontextmanager
+async def in_a_loop(queues):
+    async with queues.consume("jobs", "c", exclusive=True) as jobs:
+        yield await anext(jobs)
+
+
+@asynccontextmanager
+async def in_a_handler(queues):
+    has_begun = trio.Event()
+
+    async def handle(_job):
+        has_begun.set()
+        await trio.sleep_forever()
+
+    async with queues.consumer("jobs", "c", handle, mode="fifo", drain_timeout_s=0):
+        await has_begun.wait()
+        yield None
+
+
+def seconds_until_the_other_begins(
+    *, broker, working=in_a_loop, is_back=True, is_distributed=False, finishes_after_s=None
+):
+    """Count from the start of the stop."""
     history, found = History(Plan(seed=2, machines=3, hubs=3), None), []
 
     async def day(world):
@@ -29,19 +53,19 @@ def seconds_until_the_other_begins(*, broker, is_distributed=False, finishes=Fal
             for body in (b"1", b"2"):
                 await jobs.publish(body, key="k")
             ours, theirs = (each.queues.of().at(fleet.peers[broker]) for each in (one, other))
-            async with ours.consume("jobs", "c", exclusive=True) as busy:
-                job = await anext(busy)
+            async with working(ours) as job:
                 async with theirs.consume("jobs", "c", exclusive=True) as waiting, trio.open_nursery() as nursery:
 
                     async def restart():
                         await world.stop_node(BUSY, kill=False)
-                        await world.start_node(BUSY)
+                        if is_back:
+                            await world.start_node(BUSY)
 
                     await trio.sleep(2)
                     began_s = trio.current_time()
                     nursery.start_soon(restart)
-                    if finishes:
-                        await trio.sleep(1)
+                    if finishes_after_s is not None:
+                        await trio.sleep(finishes_after_s)
                         await job.finish()
                     with trio.fail_after(120):
                         await anext(waiting)
@@ -58,4 +82,19 @@ def test_a_busy_loop_keeps_its_key_for_about_a_lease(broker, is_distributed):
 
 
 def test_a_loop_that_finishes_during_the_stop_gives_its_key_up_at_once():
-    assert seconds_until_the_other_begins(broker=2, finishes=True) < 5
+    assert seconds_until_the_other_begins(broker=2, finishes_after_s=1) < 5
+
+
+def test_a_loop_that_finishes_later_in_a_long_drain_gives_its_key_up_with_the_stop(monkeypatch):
+    wind_down = ConsumerTable.wind_down
+
+    async def in_a_long_drain(self, timeout_s):
+        await wind_down(self, timeout_s)
+        await trio.sleep(4)
+
+    monkeypatch.setattr(ConsumerTable, "wind_down", in_a_long_drain)
+    assert seconds_until_the_other_begins(broker=2, is_back=False, finishes_after_s=6) < 10
+
+
+def test_a_push_consumer_gives_its_key_up_since_the_stop_cancels_its_handler():
+    assert seconds_until_the_other_begins(broker=2, working=in_a_handler, is_back=False) < 10

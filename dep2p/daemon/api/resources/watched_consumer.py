@@ -20,7 +20,11 @@ class WatchedConsumer:
         self.receipts: ReadReceipts = ReadReceipts(asks_first=asks_first)
         self.is_stopped: bool = False
         """Whether the client gets nothing more, and its unread messages went to other consumers."""
+        self.sends_keepalives: bool = False
+        """Whether the client is a loop, which nothing interrupts. A push consumer cancels its handlers instead."""
         self._is_winding_down = False
+        self._maybe_begun: set[Key] = set()
+        """The deliveries without a receipt or a result that `wind_down` could not release."""
         self._taken_late: list[Key] = []
         self._has_taken_late = trio.Event()
         self._sent = trio.Event()
@@ -45,6 +49,8 @@ class WatchedConsumer:
         """Note a call of the client; see `ReadReceipts.heard`."""
         settled = [(each.partition, each.seq) for each in results if each.kind != Settle.TOUCH]
         self.receipts.heard(read, settled, trio.current_time())
+        if self._maybe_begun:
+            self._maybe_begun.difference_update(settled)
 
     def taking(self, read: int | None) -> None:
         """Note a receipt that comes without results, before `heard`: the client begins its message now."""
@@ -87,11 +93,15 @@ class WatchedConsumer:
             self.consumer.on_recall()
         with trio.move_on_after(timeout_s if self._holds_any() else 0):
             await self._wound_down.wait()
-        if not self._wound_down.is_set() and self._holds_any():  # the program may work on without its daemon
-            self.consumer.keep_partitions()
         if not self._wound_down.is_set() and (unread := self.receipts.unread_at_stop()):
+            self._maybe_begun = set(self.receipts.unread()).difference(unread)
             self.stop(unread)
             self.consumer.write_results()
+
+    def daemon_stops(self) -> None:
+        """Keep the partitions of a client that is busy, and will work on without its daemon."""
+        if self._is_winding_down and self.sends_keepalives and (self._maybe_begun or self._holds_any()):
+            self.consumer.keep_partitions()
 
     def disconnected(self) -> None:
         """Release the messages that cannot have ended the client."""
