@@ -1,16 +1,13 @@
 """A daemon ends while a program works on a message of an exclusive channel."""
 
-from collections import Counter
-from types import SimpleNamespace
-
 import pytest
 import trio
 
 from bench.history.virtual import simulate
-from dep2p import Backoff, Identity
-from dep2p.cli.commands.queue.worker import CommandWorker, WorkerPlan
+from dep2p import Identity
 from dep2p.client.queues.consumer import Keepalives
 from dep2p.protocols.queues.options import QueueOptions
+from tests.client.queues.endless_command import EndlessCommand
 
 
 async def _seconds_until_the_other_gets_it(driver):
@@ -42,23 +39,6 @@ def test_a_program_that_does_not_report_loses_them_after_the_grace_period(monkey
     assert simulate(0, _seconds_until_the_other_gets_it) == pytest.approx(6, abs=1)
 
 
-class _EndlessCommand(CommandWorker):
-    def __init__(self, messages):
-        plan = WorkerPlan(command=(), jobs=1, retry=Backoff(0, 0), reject_status=None, timeout_s=900, drain_timeout_s=0)
-        super().__init__(SimpleNamespace(warn=lambda _text: None), plan, messages, Counter())
-        self.began, self.ended = trio.Event(), trio.Event()
-
-    async def _watch(self, _signals):
-        await trio.sleep_forever()
-
-    async def _run_command(self, _message, _output):
-        self.began.set()
-        try:
-            await trio.sleep_forever()
-        finally:
-            self.ended.set()
-
-
 @pytest.mark.parametrize("kill", [False, True])
 def test_a_command_ends_with_its_connection_and_not_at_its_next_touch(kill):
     """Another worker may begin the next job of its key by then."""
@@ -71,7 +51,7 @@ def test_a_command_ends_with_its_connection_and_not_at_its_next_touch(kill):
             await client.queues.create("jobs", QueueOptions(order="strict"))
             await client.queues.publish("jobs", b"1", key="k")
             async with client.queues.consume("jobs", "c", exclusive=True) as messages, trio.open_nursery() as nursery:
-                worker = _EndlessCommand(messages)
+                worker = EndlessCommand(messages)
                 nursery.start_soon(worker.work)
                 await worker.began.wait()
                 stopped_s = trio.current_time()

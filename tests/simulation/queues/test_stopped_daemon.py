@@ -7,6 +7,7 @@ import trio
 
 from dep2p.daemon.api.resources.queue_consumers import ConsumerTable
 from dep2p.protocols.queues.options import QueueOptions
+from tests.client.queues.endless_command import EndlessCommand
 from tests.simulation.fleet import Fleet
 from tests.simulation.history import History
 from tests.simulation.plan import Plan
@@ -32,6 +33,16 @@ async def in_a_handler(queues):
     async with queues.consumer("jobs", "c", handle, mode="fifo", drain_timeout_s=0):
         await has_begun.wait()
         yield None
+
+
+@asynccontextmanager
+async def in_a_command(queues):
+    async with queues.consume("jobs", "c", exclusive=True) as jobs, trio.open_nursery() as nursery:
+        worker = EndlessCommand(jobs)
+        nursery.start_soon(worker.work)
+        await worker.began.wait()
+        yield None
+        nursery.cancel_scope.cancel()
 
 
 def seconds_until_the_other_begins(
@@ -96,5 +107,6 @@ def test_a_loop_that_finishes_later_in_a_long_drain_gives_its_key_up_with_the_st
     assert seconds_until_the_other_begins(broker=2, is_back=False, finishes_after_s=6) < 10
 
 
-def test_a_push_consumer_gives_its_key_up_since_the_stop_cancels_its_handler():
-    assert seconds_until_the_other_begins(broker=2, working=in_a_handler, is_back=False) < 10
+@pytest.mark.parametrize("working", [in_a_handler, in_a_command])
+def test_a_worker_gives_its_key_up_if_the_stop_ends_its_work(working):
+    assert seconds_until_the_other_begins(broker=2, working=working, is_back=False) < 10
