@@ -2,10 +2,8 @@
 
 import os
 import re
-import selectors
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -14,7 +12,6 @@ from typing import Self
 import pytest
 
 TUTORIALS = Path(__file__).parents[2] / "docs/tutorial"
-BLOCK_S = 90.0
 
 
 def blocks(text: str) -> Iterator[tuple[str, str, str]]:
@@ -53,17 +50,20 @@ class Terminal:
         self.expect(mark)
 
     def expect(self, wanted: str) -> None:
-        """Wait until the output since the last block began matches. A background program may still be printing."""
+        """Wait until the output since the last block began matches. A background program may still be printing.
+
+        A block has no time limit, since its time depends on the machine's load. The test's timeout ends a hang, and
+        the report then shows what was printed here.
+        """
         assert self._shell.stdout is not None
-        deadline = time.monotonic() + BLOCK_S
-        with selectors.DefaultSelector() as selector:
-            selector.register(self._shell.stdout, selectors.EVENT_READ)
-            while not re.search(wanted, output := self._output.decode(errors="replace")):
-                assert selector.select(deadline - time.monotonic()), f"{wanted!r} is not in\n{output}"
-                piece = os.read(self._shell.stdout.fileno(), 65_536)
-                assert piece, f"the shell ended:\n{output}"
-                self._output += piece
-                self.transcript += piece.decode(errors="replace")
+        print(f"[waiting for {wanted!r}]")
+        while not re.search(wanted, self._output.decode(errors="replace")):
+            piece = os.read(self._shell.stdout.fileno(), 65_536)
+            assert piece, "the shell ended"
+            self._output += piece
+            text = piece.decode(errors="replace")
+            self.transcript += text
+            print(text, end="")
 
     def __enter__(self) -> Self:
         return self
