@@ -284,13 +284,6 @@ class SettleMessages(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """The id of a message that is listed as refused if it is not held. The daemon answers that without its broker."""
 
 
-class ConsumerKeepalive(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """A sign of life of an exclusive consumer's program."""
-
-    stops_with_daemon: bool = False
-    """Whether the program ends its work when its connection ends, so that a clean stop may hand its partitions over."""
-
-
 class SettledMessages(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The outcome of the results."""
 

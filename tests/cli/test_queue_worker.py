@@ -21,7 +21,6 @@ from dep2p.errors import StoreUnknownError
 @pytest.fixture(autouse=True)
 def connection_lasts(monkeypatch):
     monkeypatch.setattr(worker, "watch_connection_of", lambda _message: anyio.sleep_forever())
-    monkeypatch.setattr(worker, "declare_stop_with_daemon", lambda _messages: None)
     monkeypatch.setattr(worker, "result_bytes_max", lambda _message: None)
 
 

@@ -107,6 +107,10 @@ def test_a_loop_that_finishes_later_in_a_long_drain_gives_its_key_up_with_the_st
     assert seconds_until_the_other_begins(broker=2, is_back=False, finishes_after_s=6) < 10
 
 
-@pytest.mark.parametrize("working", [in_a_handler, in_a_command])
-def test_a_worker_gives_its_key_up_if_the_stop_ends_its_work(working):
-    assert seconds_until_the_other_begins(broker=2, working=working, is_back=False) < 10
+def test_a_push_consumer_gives_its_key_up_since_the_stop_cancels_its_handler():
+    assert seconds_until_the_other_begins(broker=2, working=in_a_handler, is_back=False) < 10
+
+
+def test_a_command_keeps_its_key_since_it_may_clean_up_after_the_stop():
+    waited_s = seconds_until_the_other_begins(broker=2, working=in_a_command, is_back=False)
+    assert waited_s == pytest.approx(QueueOptions().lease_s + 5, abs=10)
