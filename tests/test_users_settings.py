@@ -25,6 +25,7 @@ def test_the_suite_drops_settings_and_keeps_its_own_variables(tmp_path):
     assert "DEP2P_TEST_KILLS" in left and "DEP2P_SOCKET" not in left
 
 
+@pytest.mark.timeout(600)
 def test_the_daemons_that_run_without_conftest_do_not_use_the_users_settings(tmp_path):
     words = (
         "-P -m pytest -p no:asyncio -p no:schemathesis --noconftest -c tests/kinds/platforms/use.ini -k survive".split()
