@@ -180,4 +180,4 @@ def pack(root, archive):
 
 
 def unpack(archive, root):
-    subprocess.run(["tar", "--no-same-owner", "-xpf", archive, "-C", root], check=True)
+    subprocess.run(["tar", "--no-same-owner", "--xattrs", "-xpf", archive, "-C", root], check=True)
