@@ -12,7 +12,6 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct
 
-WATCH_FEATURE: Final = "watch"
 ANNOUNCED_MAX: Final = 256
 """The most messages that a receiver announces on one link. It has confirmed all earlier ones of a longer run."""
 

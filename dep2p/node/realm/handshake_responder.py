@@ -31,6 +31,7 @@ from dep2p.protocols.realm.handshake import (
     HandshakeResponder,
     HandshakeStreamEnded,
     PeerAuthenticated,
+    PeerOffer,
     PeerTooOldError,
     ResponderKeys,
     SendBytes,
@@ -65,7 +66,7 @@ class AnsweredRealm(Protocol):
     @property
     def has_ledger(self) -> bool: ...
 
-    def verify(self, connection: Connection, features: tuple[str, ...]) -> None:
+    def verify(self, connection: Connection, offer: PeerOffer) -> None:
         """The peer proved itself on the connection; called before any later byte of it is looked at."""
         ...
 
@@ -172,7 +173,7 @@ class RealmResponder:
             )
 
             def verify(verdict: PeerAuthenticated) -> None:
-                realms[verdict.realm_id].verify(connection, verdict.features)
+                realms[verdict.realm_id].verify(connection, verdict.offer)
 
             verdict = await drive(stream, core, [], responding.over, verify)
         finally:

@@ -26,6 +26,7 @@ from dep2p.protocols.realm.handshake import (
     HandshakeChannel,
     HandshakeFailed,
     HandshakeInitiator,
+    PeerOffer,
     PeerTooOldError,
     check_features,
     too_old_text,
@@ -46,6 +47,7 @@ class Verified:
 
     connection: Connection
     features: frozenset[str]
+    level: int
     unlinked_since: float
     """When it was last seen without a members stream, by the clock of trio."""
 
@@ -65,7 +67,7 @@ class AdmissionGate(Protocol):
     @property
     def has_ledger(self) -> bool: ...
 
-    def proved(self, connection: Connection, features: tuple[str, ...]) -> None: ...
+    def proved(self, connection: Connection, offer: PeerOffer) -> None: ...
 
     async def wait_for_admission(self, connection: Connection) -> None: ...
 
@@ -179,7 +181,7 @@ class Handshakes:
                 has_ledger=self.has_ledger,
             )
             verdict = await drive(
-                stream, core, core.start(), trio.Event(), lambda proved: self.verify(connection, proved.features)
+                stream, core, core.start(), trio.Event(), lambda proved: self.verify(connection, proved.offer)
             )
             if isinstance(verdict, HandshakeFailed):
                 attempt.error = verdict.error
@@ -204,13 +206,13 @@ class Handshakes:
             self._note_over()
         await end_stream(stream, self._limits.close_timeout_s)
 
-    def verify(self, connection: Connection, features: tuple[str, ...]) -> None:
+    def verify(self, connection: Connection, offer: PeerOffer) -> None:
         """The peer proved itself on the connection."""
         if connection.is_closed:
             return
         self._counts["handshake_ok"] += 1
         self._too_old_at.pop(connection.peer, None)
-        self._admission.proved(connection, features)
+        self._admission.proved(connection, offer)
 
     def note_too_old(self, peer: PeerId) -> None:
         """The peer proved itself, and was refused for its release."""
@@ -233,13 +235,13 @@ class Handshakes:
             del self._by_peer[connection.peer]
         return True
 
-    def admit(self, connection: Connection, features: tuple[str, ...]) -> bool:
+    def admit(self, connection: Connection, offer: PeerOffer) -> bool:
         """Count the connection as verified; return whether that is new."""
         known = self.verified.get(connection.id)
         if known is not None:
-            known.features = frozenset(features)
+            known.features, known.level = frozenset(offer.features), offer.level
             return False
-        self.verified[connection.id] = Verified(connection, frozenset(features), trio.current_time())
+        self.verified[connection.id] = Verified(connection, frozenset(offer.features), offer.level, trio.current_time())
         self._by_peer.setdefault(connection.peer, {})[connection.id] = connection
         attempt = self._attempts.get(connection.id)
         if attempt is not None:

@@ -42,6 +42,10 @@ class RealmGate(Protocol):
         """Return the features that the peer offered in its handshake, for example "zstd"; empty when not verified."""
         ...
 
+    def level(self, connection: Connection) -> int:
+        """Return the wire level that the peer offered in its handshake; the oldest when not verified."""
+        ...
+
     def verified_connection(self, peer: PeerId) -> Connection | None:
         """Return the live verified connection to the peer that is to be used, or None."""
         ...

@@ -83,6 +83,7 @@ from dep2p.protocols.addresses.dialable import addrs_for_others, dial_target, li
 from dep2p.protocols.realm.announcements import with_announcements
 from dep2p.protocols.realm.anti_entropy import SendFrames
 from dep2p.protocols.realm.clone_watch import CloneWatch
+from dep2p.protocols.realm.handshake import PeerOffer
 from dep2p.protocols.realm.hub_messages import MemberQuery
 from dep2p.protocols.realm.ledger.admission import RealmAdmission
 from dep2p.protocols.realm.ledger.witnesses import WitnessRule
@@ -124,6 +125,7 @@ from dep2p.protocols.realm.table_events import (
 from dep2p.protocols.rights.member_rights import MemberRights
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.rights.sealing import SealedNames, Sealer
+from dep2p.protocols.wire.levels import OLDEST_WIRE_LEVEL, WIRE_LEVEL
 from dep2p.types import PeerId, RealmId, Rng, parse_peer_id
 
 TICK_S: Final = 15.0
@@ -309,6 +311,12 @@ class Membership(LedgerStanding):
         """Return the features that the peer offered in its handshake; empty when not verified."""
         entry = self._verified.get(connection.id)
         return frozenset() if entry is None else entry.features
+
+    def level(self, connection: Connection) -> int:
+        """Return the wire level that the peer offered in its handshake; the oldest when not verified."""
+        if (entry := self._verified.get(connection.id)) is not None:
+            return entry.level
+        return WIRE_LEVEL if connection is self._host.loopback else OLDEST_WIRE_LEVEL
 
     def verified_connection(self, peer: PeerId) -> Connection | None:
         """The live verified connection to the peer that is to be used: the newest, unless an older one is preferred.
@@ -746,9 +754,9 @@ class Membership(LedgerStanding):
         rights = self.rights_of(peer)
         return rights is not None and rights.allows(RightKind.SUBSCRIBE)
 
-    def admitted(self, connection: Connection, features: tuple[str, ...]) -> None:
+    def admitted(self, connection: Connection, offer: PeerOffer) -> None:
         """For `AdmissionService`: the connection is verified from now on."""
-        self._connections.verify(connection, features)
+        self._connections.verify(connection, offer)
 
     def is_up(self, peer: PeerId) -> bool:
         """Whether the peer is a member that is up, as far as this node knows."""

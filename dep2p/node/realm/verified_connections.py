@@ -33,6 +33,7 @@ from dep2p.node.realm.member_links import MemberLinks
 from dep2p.node.realm.subscribers import RealmSubscribers
 from dep2p.node.realm.topology import Topology
 from dep2p.node.realm.tunnels import Tunnels
+from dep2p.protocols.realm.handshake import PeerOffer
 from dep2p.protocols.realm.table_events import PeerUnverified, PeerVerified, TableEvent
 
 UNLINKED_S: Final = 30.0
@@ -83,9 +84,9 @@ class VerifiedConnections:
         """Whether the realm's protocols show on the connection."""
         return connection.id in self._showing
 
-    def verify(self, connection: Connection, features: tuple[str, ...]) -> None:
-        """Count a connection as verified from now on. ``features`` are those that its peer offered in the handshake."""
-        if connection.is_closed or not self._handshakes.admit(connection, features):
+    def verify(self, connection: Connection, offer: PeerOffer) -> None:
+        """Count a connection as verified from now on."""
+        if connection.is_closed or not self._handshakes.admit(connection, offer):
             return
         users, topology = self._users, self._users.topology
         self._showing[connection.id] = self._unlinked[connection.id] = None

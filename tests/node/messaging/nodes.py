@@ -15,6 +15,7 @@ from dep2p.node.messaging.service import Messaging, message_protocol
 from dep2p.node.messaging.stream_service import stream_protocol
 from dep2p.node.realm.links.fairness import Fairness
 from dep2p.protocols.rights.member_rights import MemberRights
+from dep2p.protocols.wire.levels import WIRE_LEVEL
 from dep2p.testing.memory import MemoryHost, MemoryNetwork
 from dep2p.types import PeerId, RealmId
 from tests.protocols.rights.keys import sealer_of
@@ -42,6 +43,9 @@ class FakeGate:
 
     def features(self, connection: Connection) -> frozenset[str]:
         return self._features
+
+    def level(self, connection: Connection) -> int:
+        return WIRE_LEVEL
 
     def verified_connection(self, peer: PeerId) -> Connection | None:
         live = self._host.connections(peer)

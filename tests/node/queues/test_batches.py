@@ -5,7 +5,7 @@ from random import Random
 import pytest
 import trio
 
-from dep2p import JobError, ProtocolError, RejectMessage
+from dep2p import JobError, RejectMessage
 from dep2p.calls.queues import job_batch
 from dep2p.errors import MessageTooLargeError, QueueExistsError, QueueMessageNotFoundError, QueueNotFoundError
 from dep2p.testing import MemoryRealm, open_nodes
@@ -193,15 +193,3 @@ def test_results_that_fill_the_disk_end_their_batch_and_stop_no_other_queue():
             await jobs.publish(bytes(500_000))
 
     play(script, machines=1)
-
-
-@pytest.mark.real
-@pytest.mark.parametrize("old", [0, 1], ids=["broker", "daemon"])
-def test_the_last_release_refuses_a_batch_with_the_remedy(old):
-    async def script(stage):
-        async with stage.program(0, "broker") as broker, stage.program(1, "lab") as lab:
-            await broker.queues.of().create("jobs")
-            with pytest.raises(ProtocolError, match=r"too old.*upgrade it"):
-                await lab.queues.at(stage.peers[0]).queue("jobs").map([1])
-
-    play(script, old_machines=(old,))

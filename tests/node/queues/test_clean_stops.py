@@ -121,19 +121,8 @@ async def test_a_worker_stops_in_time_although_its_broker_is_silent(autojump_clo
         assert begun == [b"job"] and trio.current_time() - began_s < 15
 
 
-async def test_a_broker_that_does_not_ask_for_the_count_gets_none(autojump_clock, monkeypatch):
-    payloads, encode = [], wire.encode_frame
-    monkeypatch.setattr(
-        "dep2p.node.queues.broker.connection.encode_frame",
-        lambda kind, payload, **more: encode(kind, b"" if kind == wire.SUBSCRIBED else payload, **more),
-    )
-    monkeypatch.setattr(wire, "decode_received", payloads.append)
-    async with open_nodes(2) as (broker, worker):
-        await broker.queues.of().create("jobs")
-        async with worker.queues.at(broker.peer_id).consume("jobs", "senders"):
-            pass
-        await trio.sleep(1)
-    assert payloads == [b""]
+def test_only_a_consumer_of_level_16_gets_the_marker_without_which_it_sends_no_count_and_no_value():
+    assert [wire.encode_subscribed(7, level)[12:] for level in (16, 17)] == [b"\x01", b""]
 
 
 def test_the_broker_remembers_only_as_many_deliveries_as_can_be_on_their_way():

@@ -41,8 +41,8 @@ def handshakes(host: LibP2PHost) -> Handshakes:
     class WithoutLedger:
         has_ledger = False
 
-        def proved(self, connection: Connection, features: tuple[str, ...]) -> None:
-            made.admit(connection, features)
+        def proved(self, connection: Connection, offer) -> None:
+            made.admit(connection, offer)
 
         async def wait_for_admission(self, connection: Connection) -> None:
             return

@@ -14,9 +14,9 @@ from dep2p.identity import Identity
 from dep2p.node.realm.handshake_responder import FEATURES
 from dep2p.node.realm.interface import MemberEvent, RealmGate
 from dep2p.protocols.realm import own_record
-from dep2p.protocols.realm.handshake import IMPLIED_FEATURES
 from dep2p.protocols.realm.member_record import LIFE_MS
 from dep2p.protocols.realm.peer_selection import PROBES_MAX
+from dep2p.protocols.wire.levels import WIRE_LEVEL
 from tests.node.realm.realm_nodes import OTHER, TEAM, Node, Nodes, realm_nodes, until
 
 Clock = trio.testing.MockClock
@@ -34,10 +34,11 @@ async def test_two_nodes_verify_each_other_and_report_features(autojump_clock: C
         a, b = await nodes.add(), await nodes.add()
         connection = await a.connect(b)
         gate: RealmGate = a.membership
-        assert gate.is_verified(connection) and gate.features(connection) == {*FEATURES, *IMPLIED_FEATURES}
+        assert gate.is_verified(connection) and gate.features(connection) == {*FEATURES}
+        assert gate.level(connection) == WIRE_LEVEL
         assert gate.verified_connection(b.host.peer_id) is connection and gate.realm_id == TEAM.realm_id
         (inbound,) = b.host.connections()
-        assert b.membership.is_verified(inbound) and b.membership.features(inbound) == {*FEATURES, *IMPLIED_FEATURES}
+        assert b.membership.is_verified(inbound) and b.membership.features(inbound) == {*FEATURES}
         assert a.kinds(b) == b.kinds(a) == ["joined", "up"]
         await until(lambda: a.membership.members()[0].addrs == (b.host.addr,))
         await until(lambda: b.membership.members()[0].addrs == (a.host.addr,))

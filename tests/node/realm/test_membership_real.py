@@ -11,7 +11,7 @@ from dep2p.host.interface import ByteStream, Connection
 from dep2p.identity import Identity
 from dep2p.node.realm.handshake_responder import FEATURES
 from dep2p.node.realm.membership import Membership
-from dep2p.protocols.realm.handshake import AUTH_PROTOCOL, IMPLIED_FEATURES
+from dep2p.protocols.realm.handshake import AUTH_PROTOCOL
 from tests.node.realm.membership_real_setup import LISTEN, memberships, until_all_up
 from tests.node.realm.realm_nodes import OTHER, TEAM
 
@@ -22,10 +22,7 @@ async def test_members_on_real_hosts_verify_and_learn_of_each_other() -> None:
     async with memberships(3) as (made, hosts):
         for membership in made[1:]:
             connection = await membership.connect(hosts[0].peer_id, hosts[0].listen_addrs())
-            assert membership.is_verified(connection) and membership.features(connection) == {
-                *FEATURES,
-                *IMPLIED_FEATURES,
-            }
+            assert membership.is_verified(connection) and membership.features(connection) == {*FEATURES}
         await until_all_up(made, 2)
 
 

@@ -20,6 +20,7 @@ from dep2p.protocols.realm.ledger.entries import InviteClaim, InviteWithdrawal, 
 from dep2p.protocols.realm.marks import CROWDED_MARK
 from dep2p.protocols.realm.member_record import seal_fitting
 from dep2p.protocols.wire.headers import HeaderKey, encode_headers
+from dep2p.protocols.wire.levels import WIRE_LEVEL
 from dep2p.testing import MemoryNetwork
 from tests.node.realm.ledger.governance_setup import meshed, problems, talks
 from tests.node.realm.realm_nodes import OTHER, TEAM, realm_nodes, until
@@ -29,7 +30,7 @@ EXTENSIONS = ((11, {"zone": [1, b"x"]}), (200, "later"))
 
 
 @pytest.fixture(autouse=True)
-def old_nodes_name_no_wire_version(monkeypatch):
+def old_nodes_name_no_wire_level(monkeypatch):
     def encode(headers):
         is_old = "changes" in headers[HeaderKey.FEATURES]
         return encode_headers({HeaderKey.FEATURES: headers[HeaderKey.FEATURES]} if is_old else headers)
@@ -97,7 +98,7 @@ def test_a_claim_with_unknown_fields_is_refused():
 
 
 @pytest.mark.parametrize("old_dials", [True, False])
-async def test_a_member_before_0_15_0_is_refused_and_named_on_both_nodes_until_it_is_upgraded(
+async def test_a_member_without_a_wire_level_is_refused_and_named_on_both_nodes_until_it_is_upgraded(
     autojump_clock, caplog, old_dials
 ):
     caplog.set_level("INFO", "dep2p.realm")
@@ -105,7 +106,7 @@ async def test_a_member_before_0_15_0_is_refused_and_named_on_both_nodes_until_i
         ann, old = await nodes.add(), await nodes.add(features=FEATURES_OF_0_14)
         refusal = too_old_text(old.host.peer_id)
         for _ in range(12 if old_dials else 1):  # more than the failures that a peer is allowed
-            with pytest.raises(ProtocolError, match=r"Upgrade it to 0\.15\.0"):
+            with pytest.raises(ProtocolError, match=r"Upgrade it to 0\.16\.0"):
                 await (old.connect(ann) if old_dials else ann.connect(old))
         await until(lambda: refusal in (problems(old) if old_dials else failures_logged(caplog)))
         assert ann.membership.problems() == (RealmProblem(refusal, "old_release"),) and not talks(ann, old)
@@ -115,11 +116,17 @@ async def test_a_member_before_0_15_0_is_refused_and_named_on_both_nodes_until_i
         assert not ann.membership.problems()
 
 
-async def test_the_wire_version_decides_where_a_peer_names_one(autojump_clock, monkeypatch):
+async def test_the_wire_level_decides_where_a_peer_names_one(autojump_clock, monkeypatch):
     async with realm_nodes() as nodes:
         ann, later = await nodes.add(), await nodes.add(features=("later",))
         await later.connect(ann)
-        monkeypatch.setattr(handshake, "WIRE_VERSION", handshake.OLDEST_WIRE_VERSION - 1)
+        monkeypatch.setattr(handshake, "WIRE_LEVEL", handshake.OLDEST_WIRE_LEVEL)
+        old = await nodes.add()
+        await old.connect(ann)
+        await until(lambda: ann.membership.verified_connection(old.host.peer_id))
+        level_of = lambda node: ann.membership.level(ann.membership.verified_connection(node.host.peer_id))  # noqa: E731
+        assert (level_of(old), level_of(later)) == (16, WIRE_LEVEL)
+        monkeypatch.setattr(handshake, "WIRE_LEVEL", handshake.OLDEST_WIRE_LEVEL - 1)
         with pytest.raises(ProtocolError, match="too old"):
             await (await nodes.add()).connect(ann)
 

@@ -18,7 +18,6 @@ from dep2p.errors import (
 )
 from dep2p.identity import Identity
 from dep2p.protocols.realm.handshake import (
-    IMPLIED_FEATURES,
     REALMS_PADDING,
     HandshakeBytes,
     HandshakeChannel,
@@ -28,6 +27,7 @@ from dep2p.protocols.realm.handshake import (
     HandshakeResponder,
     HandshakeStreamEnded,
     PeerAuthenticated,
+    PeerOffer,
     ResponderKeys,
     SendBytes,
     check_features,
@@ -35,6 +35,7 @@ from dep2p.protocols.realm.handshake import (
 from dep2p.protocols.realm.keys import ProofContext, RealmKeys, derive_keys, handshake_proof, hello_tag
 from dep2p.protocols.wire.frame import FrameDecoder, FrameType, encode_error, encode_frame
 from dep2p.protocols.wire.headers import HeaderKey, encode_headers
+from dep2p.protocols.wire.levels import WIRE_LEVEL
 from dep2p.types import PeerId, peer_id_bytes
 
 KEYS = derive_keys(bytes(range(32)))
@@ -91,8 +92,8 @@ def test_both_sides_prove_themselves_and_report_their_features(step: int) -> Non
     second = feed(i, sent(first), step=step)
     third = feed(r, sent(second), step=step)
     fourth = feed(i, sent(third), step=step)
-    assert third[-1] == PeerAuthenticated(KEYS.realm_id, ("zstd", *IMPLIED_FEATURES))
-    assert fourth == [PeerAuthenticated(KEYS.realm_id, ("x", *IMPLIED_FEATURES))]
+    assert third[-1] == PeerAuthenticated(KEYS.realm_id, PeerOffer(("zstd",), WIRE_LEVEL))
+    assert fourth == [PeerAuthenticated(KEYS.realm_id, PeerOffer(("x",), WIRE_LEVEL))]
     assert i.is_over and r.is_over and i.next_deadline() is None
 
 
@@ -345,7 +346,7 @@ def realms(count: int) -> tuple[RealmKeys, ...]:
 def test_a_responder_recognises_each_of_its_realms_and_no_other(count: int) -> None:
     known = realms(count)
     for keys in known:
-        assert transcript(keys, known)[1][-1] == PeerAuthenticated(keys.realm_id, ("x", *IMPLIED_FEATURES))
+        assert transcript(keys, known)[1][-1] == PeerAuthenticated(keys.realm_id, PeerOffer(("x",), WIRE_LEVEL))
     assert isinstance(transcript(KEYS, known)[1][-1], HandshakeFailed)
 
 

@@ -9,12 +9,12 @@ import cbor2
 from dep2p.calls.credentials import Realm
 from dep2p.identity import Identity
 from dep2p.protocols.realm.handshake import (
-    IMPLIED_FEATURES,
     HandshakeBytes,
     HandshakeChannel,
     HandshakeInitiator,
     HandshakeResponder,
     PeerAuthenticated,
+    PeerOffer,
     ResponderKeys,
     SendBytes,
 )
@@ -23,6 +23,7 @@ from dep2p.protocols.realm.member_record import LIFE_MS, MemberRecord, seal_reco
 from dep2p.protocols.realm.messages import encode_digest, encode_summary, encode_want
 from dep2p.protocols.realm.record_store import Applied, RecordStore
 from dep2p.protocols.realm.statement import MemberStatement, ServiceOffer, TopicGroup
+from dep2p.protocols.wire.levels import WIRE_LEVEL
 
 SPEC = Path(__file__).resolve().parents[3] / "docs" / "spec" / "realm.md"
 KEYS = derive_keys(bytes(range(32)))
@@ -102,5 +103,5 @@ def _handshake() -> bytes:
         data = b"".join(effect.data for effect in effects if isinstance(effect, SendBytes))
         transcript += data
         effects = side.handle(HandshakeBytes(data), 0.0)
-    assert effects == [PeerAuthenticated(KEYS.realm_id, ("zstd", *IMPLIED_FEATURES))]
+    assert effects == [PeerAuthenticated(KEYS.realm_id, PeerOffer(("zstd",), WIRE_LEVEL))]
     return transcript

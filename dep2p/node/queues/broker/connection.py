@@ -340,7 +340,7 @@ class ServedQueueLink(Link):
                         consumer.on_recall = partial(self._put, wire.encode_settled(req_id, wire.RECALL))
                     if self._is_draining:
                         consumer.set_ready(0)
-                    self._put(encode_frame(wire.SUBSCRIBED, wire.TAKES_COUNT, req_id=req_id))
+                    self._put(wire.encode_subscribed(req_id, self.level))
                     try:
                         await self._deliver_all(req_id, consumer, subscription.sent)
                     except (QueueConsumerClosedError, NotOwnerError) as error:

@@ -64,7 +64,7 @@ class RemotePort(RemoteConsumer):
         ticket = 0
         if on_settled is not None:
             ticket, self._next_ticket = self._next_ticket, self._next_ticket % _TICKET_MAX + 1
-        if not self._put(lambda req_id: fenced.encode_fenced_settle(req_id, epoch, ticket, self._for_broker(results))):
+        if not self._put(lambda req_id: fenced.encode_fenced_settle(req_id, epoch, ticket, results)):
             return False
         if on_settled is not None:
             self._waiting[ticket] = on_settled

@@ -97,8 +97,6 @@ class QueueLink(Link):
         """The number of messages that each subscription has got."""
         self._next_id = 1
         self._on_ended = on_ended
-        self.takes_concurrency: bool = "concurrency" in gate.features(self.connection)
-        """Whether the broker knows the key ``w`` of SUBSCRIBE. One of 0.15.0 would end the link."""
         self.connection.job_holders.append(self._is_holding)
 
     def _is_holding(self) -> bool:

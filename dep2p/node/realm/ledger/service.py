@@ -29,7 +29,7 @@ from typing import Final, Protocol, TypeVar
 import trio
 
 from dep2p.base.files.presence import exists
-from dep2p.base.limits import Limits
+from dep2p.base.limits import Limits, limits_in_force
 from dep2p.base.seams import threads
 from dep2p.calls.credentials import Realm
 from dep2p.control.losses import LEDGER_CHANGES
@@ -53,7 +53,7 @@ from dep2p.node.realm.ledger.file import (
 )
 from dep2p.node.realm.ledger.links import LedgerLinks
 from dep2p.node.realm.ledger.report import regained_text
-from dep2p.protocols.realm.handshake import LEDGER_FEATURE
+from dep2p.protocols.realm.handshake import LEDGER_FEATURE, PeerOffer
 from dep2p.protocols.realm.ledger.admission import CATCH_UP_S, RealmAdmission
 from dep2p.protocols.realm.ledger.effects import (
     AdmissionEffect,
@@ -117,7 +117,7 @@ class AdmissionOwner(Protocol):
 
     async def wait_for_handshake(self, connection: Connection) -> None: ...
 
-    def admitted(self, connection: Connection, features: tuple[str, ...]) -> None: ...
+    def admitted(self, connection: Connection, offer: PeerOffer) -> None: ...
 
     def link_refused(self, connection: Connection, *, is_gone: bool) -> None: ...
 
@@ -133,7 +133,7 @@ class _Proved:
     """A connection whose peer has proved the realm's secret."""
 
     connection: Connection
-    features: tuple[str, ...]
+    offer: PeerOffer
     links: dict[int, None] = field(default_factory=dict[int, None])
     is_opening: bool = False
     is_admitted: bool = False
@@ -420,14 +420,14 @@ class AdmissionService:
         """Whether the realm's secret alone admits no peer."""
         return self.core.has_ledger
 
-    def proved(self, connection: Connection, features: tuple[str, ...]) -> None:
+    def proved(self, connection: Connection, offer: PeerOffer) -> None:
         """Take a connection whose peer has proved the realm's secret; admit it now, later, or never."""
-        proved = self._proved.setdefault(connection.id, _Proved(connection, ()))
-        proved.features = tuple(each for each in features if each != LEDGER_FEATURE)
+        proved = self._proved.setdefault(connection.id, _Proved(connection, offer))
+        proved.offer = PeerOffer(tuple(each for each in offer.features if each != LEDGER_FEATURE), offer.level)
         proved.failure, proved.is_admitted = None, False
-        peer_has_ledger = LEDGER_FEATURE in features
+        peer_has_ledger = LEDGER_FEATURE in offer.features
         if not self.has_ledger and not peer_has_ledger:
-            self._owner.admitted(connection, proved.features)
+            self._owner.admitted(connection, proved.offer)
         elif self.has_ledger and (connection.direction == "outbound" or not peer_has_ledger):
             self._open_link(proved)
         self._review(proved)
@@ -544,7 +544,7 @@ class AdmissionService:
                 connection.peer,
                 self.time(),
                 is_verified=is_verified,
-                features=proved.features,
+                features=proved.offer.features,
                 is_dialed=connection.direction == "outbound",
             )
         )
@@ -635,7 +635,7 @@ class AdmissionService:
 
     def _hold_text(self, peer: PeerId) -> str:
         why = _RESTORED if self.core.is_outdated else _UNWITNESSED
-        return f"{peer} {why} ({self._limits.realm_witnesses_timeout_s:g} s)"
+        return f"{peer} {why} ({limits_in_force(self._limits)['realm_witnesses_timeout_s']:g} s)"
 
     def _release(self) -> None:
         held = self._held
@@ -651,7 +651,7 @@ class AdmissionService:
         if any(self.core.is_admitted(link) for link in proved.links):
             if not proved.is_admitted:
                 proved.is_admitted = True
-                self._owner.admitted(proved.connection, proved.features)
+                self._owner.admitted(proved.connection, proved.offer)
         elif self.refusal(proved.connection) is not None:
             proved.is_admitted = False
             self._owner.link_refused(proved.connection, is_gone=True)

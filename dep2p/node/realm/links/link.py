@@ -155,6 +155,11 @@ class Link(ABC):
         """Act on the peer's half-close: it sends nothing more."""
 
     @property
+    def level(self) -> int:
+        """The wire level of the other end."""
+        return self.gate.level(self.connection)
+
+    @property
     def is_busy(self) -> bool:
         """Whether frames wait to be sent or answered."""
         return bool(self.out.items or self.out.waiting_bytes or self.stream.unsent_bytes)

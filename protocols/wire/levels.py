@@ -1,0 +1,18 @@
+"""The wire level: one number that says what a peer, a broker, a daemon or a client understands (docs/spec/README.md).
+
+Both ends of a link offer their level. A release that adds to the wire raises `WIRE_LEVEL`, and names each addition in
+the table below. Code compares the other end's level with such a name, and never reads a release's version. When
+`OLDEST_WIRE_LEVEL` reaches the level of a name, delete the name, and the code that served the older form.
+"""
+
+from typing import Final
+
+WIRE_LEVEL: Final = 17
+"""What this release speaks."""
+OLDEST_WIRE_LEVEL: Final = 16
+"""That of `dep2p._version.OLDEST_RELEASE`. Anything older is refused."""
+
+# The table: each name is the level from which the other end understands it.
+
+BARE_SUBSCRIBED: Final = 17
+"""A consumer sends counts and the values of jobs without a marker byte in SUBSCRIBED."""
