@@ -43,7 +43,7 @@ async def footprint(run: Run) -> list[Result]:
             with_client.append(Sample(after_kb / 1e3))
         took["version"].append(await _cpu_ms("-m", "dep2p", "--version"))
         for module in ("libp2p", "typer", _FLOOR):
-            # The package of the sides stands in for coincurve, without which py-libp2p does not load.
+            # The package of the sides stands in for the compiled packages without which py-libp2p does not load.
             took[module].append(
                 await _cpu_ms("-c", "import bench.sides, libp2p" if module == "libp2p" else f"import {module}")
             )

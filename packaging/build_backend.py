@@ -1,7 +1,8 @@
 """The build backend: setuptools, run on a copy of the sources that has real folders where the checkout has links.
 
 The links that make ``cli/`` the package ``dep2p.cli`` are plain files in a zip archive and in a checkout on Windows.
-The copy also gets the site of the documents, so that `dep2p docs` works however the package was installed.
+The copy also gets the site of the documents, so that `dep2p docs` works however the package was installed, and
+the carried py-libp2p.
 """
 
 import contextlib
@@ -14,6 +15,7 @@ import tomllib
 from collections.abc import Callable
 from pathlib import Path
 
+import carried
 import docs_site
 import source_tree
 from setuptools import build_meta
@@ -42,14 +44,15 @@ def _build_site(top: Path, settings: Settings) -> None:
 class Backend:
     """The hooks of PEP 517 for one distribution."""
 
-    def __init__(self, project: Callable[[], str], files: Callable[[], dict[str, Path]]) -> None:
+    def __init__(self, project: Callable[[], str], files: Callable[[], dict[str, Path]], *, has_node: bool) -> None:
         self._project = project
         self._files = files
+        self._has_node = has_node
 
     def get_requires_for_build_wheel(self, config_settings: Settings = None) -> list[str]:
-        """Return the tools that build the site, in the versions that development uses."""
+        """Return pip, which fetches py-libp2p, and the tools of the site in the versions that development uses."""
         development = tomllib.loads(source_tree.node_project())["dependency-groups"]["dev"]
-        return [each for each in development if each.startswith(("zensical", "merm"))]
+        return ["pip"] * self._has_node + [each for each in development if each.startswith(("zensical", "merm"))]
 
     get_requires_for_build_sdist = get_requires_for_build_editable = get_requires_for_build_wheel
 
@@ -60,13 +63,15 @@ class Backend:
         return self._build(build_meta.build_wheel, wheel_directory, config_settings)
 
     def build_sdist(self, sdist_directory: str, config_settings: Settings = None) -> str:
-        """Write the source archive, which has the finished site and needs only setuptools."""
+        """Write the source archive, which has the finished site and py-libp2p, and needs only setuptools."""
         return self._build(build_meta.build_sdist, sdist_directory, config_settings)
 
     def _build(self, hook: Callable[[str], str], out: str, settings: Settings) -> str:
         out = os.path.abspath(out)
         with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
             stage(Path(folder), self._project(), self._files())
+            if self._has_node:
+                carried.carry(Path(folder, "src", carried.PLACE))
             _build_site(Path(folder, "src/dep2p"), settings)
             return hook(out)
 
@@ -75,8 +80,12 @@ def build_editable(wheel_directory: str, config_settings: Settings = None, metad
     """Write a wheel that puts ``src/`` on the path: a plain path is one that type checkers follow."""
     if not (ROOT / "src/dep2p/cli").is_dir():
         sys.exit("error: an editable install needs the symbolic links of the checkout. Install without -e.")
+    # Behind a link, the tools that walk our sources do not meet another project's.
+    carried.carry(ROOT / ".carried")
+    (ROOT / carried.PLACE).unlink(missing_ok=True)
+    (ROOT / carried.PLACE).symlink_to(Path("../../.carried"), target_is_directory=True)
     _build_site(ROOT, config_settings)
     return build_meta.build_editable(wheel_directory)
 
 
-__getattr__ = Backend(source_tree.node_project, source_tree.package_files).__getattribute__
+__getattr__ = Backend(source_tree.node_project, source_tree.package_files, has_node=True).__getattribute__

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs a release in each way that pip offers, outside this checkout, and uses each: `make release-check`.
+# Installs a release with pip, pipx, uv and Poetry, outside this checkout, and uses each: `make release-check`.
 # Needs the package index. The node and the client are tried on each Python of PYTHONS, such as "python3.15 python3.16".
 set -euo pipefail
 checkout=$(realpath "$(dirname "$0")/..")
@@ -11,7 +11,7 @@ cd "$work"
 
 # Runs the lines of the how-to that begin with $1, among the files of the release.
 as_documented() {
-    lines=$(sed '/^## From the sources/q' "$checkout/docs/howto/install.md" | grep "^$1")
+    lines=$(grep "^$1" "$checkout/docs/howto/install.md")
     (cd "$dist" && sh -ec "$lines" >/dev/null)
 }
 # Fails unless the command in the folder $1 serves the documents.
@@ -50,13 +50,27 @@ for python in $pythons; do
     serves_documents client/bin
 done
 
+# From here on each installer gets only the source, takes the newest versions that fit, and has no compiler.
+export CC=false CXX=false
+repository=git+file://$checkout@$(git -C "$checkout" rev-parse HEAD)
 git -C "$checkout" archive --prefix dep2p/ -o "$work/source.zip" HEAD
-for source in "$dist"/*.tar.gz source.zip "git+file://$checkout@$(git -C "$checkout" rev-parse HEAD)"; do
-    pip install -q --no-deps --force-reinstall "$source"
-    use venv/bin "${source##*/}"
+for source in "$dist"/dep2p-*.whl "$dist"/dep2p-*.tar.gz source.zip "$repository"; do
+    python3 -m venv --clear plain
+    plain/bin/pip install -q "$source"
+    plain/bin/pip check >/dev/null
+    use plain/bin "pip, from ${source##*/}"
 done
 
-# uv takes the newest versions that pyproject.toml allows.
-pip install -q uv
-UV_TOOL_DIR=$work/uv/tools UV_TOOL_BIN_DIR=$work/uv/bin as_documented 'uv tool install'
+python3 -m venv installers
+installers/bin/pip install -q pipx uv poetry
+PATH=$PATH:$work/installers/bin
+PIPX_HOME=$work/pipx PIPX_BIN_DIR=$work/pipx/bin PIPX_MAN_DIR=$work/pipx/man pipx install -q "$repository"
+use pipx/bin "pipx"
+UV_TOOL_DIR=$work/uv/tools UV_TOOL_BIN_DIR=$work/uv/bin uv tool install -q "$repository"
 use uv/bin "uv tool"
+uv init -q --bare --python "$work/venv/bin/python" uv-project
+uv add -q --directory uv-project "$repository"
+use uv-project/.venv/bin "uv add"
+poetry -q new --python '>=3.15,<3.16' poetry-project
+POETRY_VIRTUALENVS_IN_PROJECT=true poetry -q -C poetry-project add "$repository"
+use poetry-project/.venv/bin "Poetry"

@@ -1,6 +1,6 @@
 """The Debian package: dep2p with its libraries in /opt/dep2p, on the system's Python.
 
-Debian has no py-libp2p, and a trio that is too old. The libraries are the locked ones: from this environment for this
+Debian lacks some libraries, and its trio is too old. The libraries are the locked ones: from this environment for this
 processor, and from their wheels for another. The package fits the version of Python with which it was built.
 """
 
@@ -89,7 +89,8 @@ def build(wheel: Path, out: Path, architecture: str, search_path: list[str]) -> 
             (HERE / "dep2p.service").read_text().replace("/usr/local/bin/", "/usr/bin/"),
         )
         write(root / "usr/lib/sysctl.d/30-dep2p.conf", (HERE / "debian/sysctl.conf").read_text())
-        write(share / "doc/dep2p/copyright", (HERE.parent / "LICENSE").read_text())
+        libraries = "\nEach library has its licence in its folder NAME.dist-info below /opt/dep2p/lib.\n"
+        write(share / "doc/dep2p/copyright", (HERE.parent / "LICENSE").read_text() + libraries)
         for path in (*HERE.glob("prometheus/*.yml"), *HERE.glob("grafana/*.json")):
             write(share / "dep2p" / path.relative_to(HERE), path.read_bytes())
         manual_pages.write_pages(share / "man/man1")

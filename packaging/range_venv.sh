@@ -13,8 +13,9 @@ venv=build/dependencies/$1
 .venv/bin/python -m pip install -q uv
 rm -rf "$venv"
 .venv/bin/uv venv -q --python .venv/bin/python "$venv"
-.venv/bin/uv pip compile -q pyproject.toml --excludes packaging/excludes.txt --python "$venv" --resolution "$resolution" --no-header --no-annotate \
+.venv/bin/uv pip compile -q pyproject.toml --python "$venv" --resolution "$resolution" --no-header --no-annotate \
     --extra analysis --extra postgres --extra mysql --extra redis --extra otel >"$venv/versions.txt"
-.venv/bin/uv pip install -q --python "$venv" --excludes packaging/excludes.txt -r "$venv/versions.txt" -e . \
-    pytest pytest-trio pytest-timeout pytest-xdist hypothesis opentelemetry-sdk pydantic
+.venv/bin/uv pip install -q --python "$venv" -r "$venv/versions.txt" -e . \
+    pytest pytest-trio pytest-timeout pytest-xdist hypothesis opentelemetry-sdk pydantic httpx requests trio-websocket
+.venv/bin/uv pip install -q --python "$venv" --no-deps -r packaging/carried.lock  # tests import it themselves
 echo "the $1 versions: $(tr '\n' ' ' <"$venv/versions.txt")"

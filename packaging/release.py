@@ -86,7 +86,6 @@ def release(out: Path, *, with_deb: bool, with_dependencies: bool) -> None:
         for each in (wheel, client):
             shutil.copyfile(tree / "dist" / each.name, each)
     bill.write_text(json.dumps(sbom.bill(), indent=1) + "\n")
-    files.append(shutil.copyfile(sbom.EXCLUDES, out / "excludes.txt"))
     built = missing_wheels(out) if with_dependencies else []
     files += built
     pins.write_text(sbom.runtime_requirements({sbom.normal(path.name.split("-")[0]): sha256(path) for path in built}))

@@ -1,6 +1,7 @@
 """The software bill of materials of a release, as CycloneDX 1.5 in JSON: ``python packaging/sbom.py``.
 
-It names every package that a locked installation brings, with the version and the hashes of requirements.lock.
+It names every package that a locked installation brings, with the version and the hashes of requirements.lock,
+and the libraries inside our own wheel.
 Nothing is fetched. Format: https://cyclonedx.org/docs/1.5/json/.
 """
 
@@ -14,7 +15,6 @@ from pathlib import Path
 from packaging.requirements import Requirement
 
 ROOT = Path(__file__).resolve().parents[1]
-EXCLUDES = ROOT / "packaging/excludes.txt"
 
 
 def locked(lock: str = "requirements.lock") -> dict[str, tuple[str, list[str]]]:
@@ -47,15 +47,14 @@ def requirements(name: str, extras: frozenset[str]) -> list[tuple[str, frozenset
 
 
 def dependencies() -> dict[str, dict[str, None]]:
-    """dep2p and each package that it needs, with their direct requirements. pip would add the excluded ones."""
-    excluded = EXCLUDES.read_text().splitlines()
+    """dep2p and each package that it needs, with their direct requirements."""
     depends: dict[str, dict[str, None]] = {}
     waiting = [("dep2p", frozenset[str]())]
     while waiting:
         name, extras = waiting.pop()
         known = depends.setdefault(name, {})
         for each, each_extras in requirements(name, extras):
-            if each not in known and each not in excluded:
+            if each not in known:
                 known[each] = None
                 waiting.append((each, each_extras))
     return depends
@@ -88,6 +87,19 @@ def vendored() -> list[dict[str, object]]:
     ]
 
 
+def carried() -> dict[str, object]:
+    """The py-libp2p inside our wheel, with the hash of the wheel that it comes from."""
+    ((name, (version, (digest,))),) = locked("packaging/carried.lock").items()
+    return {
+        "type": "library",
+        "name": name,
+        "version": version,
+        "purl": f"pkg:pypi/{name}@{version}",
+        "hashes": [{"alg": "SHA-256", "content": digest}],
+        "licenses": [{"expression": distribution(name).metadata["License-Expression"]}],
+    }
+
+
 def bill() -> dict[str, object]:
     """The document."""
     versions, depends = locked(), dependencies()
@@ -115,7 +127,7 @@ def bill() -> dict[str, object]:
                 "name": "dep2p",
                 "version": distribution("dep2p").version,
                 "licenses": [{"license": {"id": "MIT"}}],
-                "components": vendored(),
+                "components": [carried(), *vendored()],
             }
         },
         "components": components,

@@ -35,6 +35,7 @@ has_library libdbus-1.so.3 || missing+=(libdbus-1-3)
 has_library libfontconfig.so.1 || missing+=(libfontconfig1)
 has_library libglib-2.0.so.0 || missing+=(libglib2.0-0)
 has_library 'libpython3.*.so.1.0' || missing+=(libpython3-dev)
+gcc -E -x c - <<<'#include <stdio.h>' &>/dev/null || missing+=(gcc libc6-dev)  # tests build a library that fails a disk
 command -v objdump >/dev/null || missing+=(binutils)
 [ ${#missing[@]} -gt 0 ] || exit 0
 

@@ -203,7 +203,7 @@ def test_checkers_answer_alike_with_and_without_what_the_spark_extra_brings() ->
     locked = {
         name.lower() for name in re.findall(r"^([\w.-]+)==", (ROOT / "requirements.lock").read_text(), re.MULTILINE)
     }
-    locked |= {"dep2p", "pip"}
+    locked |= {"dep2p", "pip", "libp2p"}  # the last from packaging/carried.lock
     distributions = packages_distributions()
     for path in python_files("dep2p", *CORES, "cli", "spark_analytics", "bench", "examples", "tests"):
         packages = imported(path)

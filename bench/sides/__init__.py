@@ -1,9 +1,16 @@
 """The sides of a comparison: the dep2p node, the stock py-libp2p host and raw TCP, behind one interface."""
 
 import sys
-from types import ModuleType
+from types import SimpleNamespace
+from typing import Any
 
-# Stock py-libp2p imports coincurve, which builds on no supported Python. No side uses a key on that curve.
-_coincurve = ModuleType("coincurve")
-vars(_coincurve).update(PublicKey=None, PrivateKey=None)
-sys.modules.setdefault("coincurve", _coincurve)
+# Stock py-libp2p imports these, which need a compiler or build on no supported Python. No side uses secp256k1, ECDSA or
+# UPnP. The names are None, because a stand-in that could be called would accept every signature.
+_STAND_INS: dict[str, Any] = {
+    "coincurve": SimpleNamespace(PublicKey=None, PrivateKey=None),
+    "fastecdsa": SimpleNamespace(curve=None, keys=None, point=None),
+    "fastecdsa.encoding": SimpleNamespace(util=SimpleNamespace(int_bytelen=None)),
+    "fastecdsa.encoding.sec1": SimpleNamespace(SEC1Encoder=None),
+    "miniupnpc": SimpleNamespace(),
+}
+sys.modules.update(_STAND_INS)

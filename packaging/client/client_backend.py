@@ -9,4 +9,6 @@ sys.path.insert(0, str(HERE.parent))  # backend-path must not lead out of the pr
 import build_backend  # noqa: E402
 import source_tree  # noqa: E402
 
-__getattr__ = build_backend.Backend(source_tree.client_project, source_tree.client_files).__getattribute__
+__getattr__ = build_backend.Backend(
+    source_tree.client_project, source_tree.client_files, has_node=False
+).__getattribute__

@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-BY_NAME = re.compile(r"""(pipx?|uv tool) install ['"]?dep2p\b""")
+BY_NAME = re.compile(r"""((pipx?|uv tool) install|(uv|poetry) add) ['"]?dep2p\b(?!(-client)?(\[[\w,]+\])? @ )""")
 
 
 def test_no_error_help_or_page_installs_dep2p_by_its_name():

@@ -1,34 +1,27 @@
-"""The commands of the README run as written."""
+"""The README is right. tests/packaging/test_installed_wheel.py runs its commands and programs from a wheel."""
 
 import os
 import re
-import shlex
 import tempfile
 from contextlib import chdir
 from pathlib import Path
 
 import anyio
-import pytest
 
 from tests.calls.files.folders import written
-from tests.cli.real_daemons_setup import Person, wait_for
 from tests.docs.howto.fragments import run, running, until, with_clients
+from tests.docs.readme_setup import README, commands_in
 
 ROOT = Path(__file__).resolve().parents[2]
-README = (ROOT / "README.md").read_text()
 
 
-def test_the_first_two_commands_are_make_targets() -> None:
+def test_the_first_commands_install_run_and_test() -> None:
     first_block = re.search(r"```\n(.*?)```", README, re.DOTALL)
     assert first_block is not None
     commands = [line.split("#")[0].split() for line in first_block[1].splitlines()]
-    assert commands == [["make", "run"], ["make", "test"]]
+    assert commands == [["pip", "install", "."], ["make", "run"], ["make", "test"]]
     targets = re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
     assert {"run", "test"} <= set(targets)
-
-
-def commands_in(text: str) -> list[str]:
-    return re.findall(r"(?:^|&& |& )(dep2p .*?)(?= +[&#])", text, re.MULTILINE)
 
 
 def test_its_commands_for_traces_are_those_of_the_howto() -> None:
@@ -46,25 +39,6 @@ def test_each_page_waits_for_a_daemon_that_it_starts_in_the_background() -> None
 def test_its_links_lead_somewhere() -> None:
     for target in re.findall(r"\]\(([^)#]+)\)", README):
         assert (ROOT / target).exists(), target
-
-
-@pytest.mark.real
-@pytest.mark.unforked
-@pytest.mark.timeout(300)
-def test_the_commands_of_two_people_run_as_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    shown = [shlex.split(each)[1:] for each in commands_in(README) if not each.startswith("dep2p trace")]
-    start, wait, new, invite, join, subscribe, publish = shown
-    assert start == ["daemon"]
-    with Person(tmp_path, "ann") as ann, Person(tmp_path, "bob") as bob:
-        for person in (ann, bob):
-            person.start()
-            person.run(*wait)
-        ann.run(*new)
-        bob.run(*join, data=ann.run(*invite).stdout)
-        bob.background(*subscribe)
-        wait_for("the subscription", lambda: bob.peer_id in ann.run("topic", "peers", "chat", "--json").stdout)
-        assert ann.json(*publish)["sent_to"] == [bob.peer_id]
 
 
 @with_clients

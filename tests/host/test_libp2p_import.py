@@ -13,12 +13,13 @@ from libp2p.peer.id import ID
 from libp2p.peer.peer_record import PeerRecord
 from multiaddr import Multiaddr
 
+from dep2p.host import libp2p_import
 from dep2p.host.connections.signed_records import seal_signed_record
 from dep2p.host.ip_codec import IpCodec
 from dep2p.host.noise.handshake import peer_of
 
-STAND_INS = "import sys, types\nsys.modules['coincurve'] = types.SimpleNamespace(PublicKey=None, PrivateKey=None)\n"
-"""The whole of py-libp2p imports coincurve, which builds on no supported Python."""
+STAND_INS = "import sys, bench.sides\n"
+"""The whole of py-libp2p imports compiled packages that no environment of ours has."""
 
 
 def run(code: str) -> None:
@@ -146,27 +147,41 @@ def test_the_signed_record_and_the_peer_id_are_those_of_upstream() -> None:
     assert seal_signed_record(keys, 2**60, addrs) == seal_record(record, keys.private_key).marshal_envelope()
 
 
-@pytest.mark.real
-def test_every_feature_loads_and_keys_on_curves_work_without_the_excluded_libraries() -> None:
-    run(f"import runpy; runpy.run_path({str(Path(__file__).with_name('lean_program.py'))!r}, run_name='__main__')")
+def with_another_libp2p(folder: Path, version: str = "0.7.0") -> str:
+    """Return the first lines of a program that has installed that version."""
+    (folder / f"libp2p-{version}.dist-info").mkdir()
+    (folder / "libp2p").mkdir()
+    (folder / "libp2p/__init__.py").write_text("def new_host(): ...")
+    return f"import sys; sys.path.insert(0, {str(folder)!r})\n"
 
 
 @pytest.mark.real
-def test_commands_work_without_the_libraries_that_a_locked_install_leaves_out(tmp_path):
-    program = """
-import importlib, pkgutil, runpy, sys
-sys.modules.update(dict.fromkeys(["coincurve", "fastecdsa", "grpc", "miniupnpc"]))
-import dep2p.cli
-for each in pkgutil.walk_packages(dep2p.cli.__path__, "dep2p.cli."):
-    importlib.import_module(each.name)
-runpy.run_module("dep2p.cli.main", run_name="__main__")
-"""
-    command = [sys.executable, "-c", program, "--data-dir", tmp_path / "node", "config", "check"]
-    done = subprocess.run(command, capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
+def test_a_node_passes_over_another_installed_version_and_its_later_use_is_refused(tmp_path):
+    start = with_another_libp2p(tmp_path) + LEAN
+    with pytest.raises(AssertionError, match=rf"ImportError: .*uses another version, from {tmp_path}.*dep2p daemon"):
+        run(start + "assert 'carried' in sys.modules['libp2p.abc'].__file__\nfrom libp2p import new_host")
+
+
+@pytest.mark.real
+def test_a_node_does_not_start_on_another_version_that_its_program_has_imported(tmp_path):
+    node = "import trio, dep2p\nasync def main():\n    async with dep2p.Node.open(listen=[]): ...\ntrio.run(main)"
+    with pytest.raises(AssertionError, match=rf"ImportError: .*uses another version, from {tmp_path}.*dep2p daemon"):
+        run(with_another_libp2p(tmp_path) + "import libp2p\n" + node)
+
+
+@pytest.mark.real
+def test_a_program_that_has_imported_the_tested_version_keeps_it():
+    run(STAND_INS + "import libp2p\n" + LEAN + "assert 'carried' not in sys.modules['libp2p.abc'].__file__")
+
+
+def test_an_installation_without_the_carried_copy_says_so(tmp_path, monkeypatch):
+    monkeypatch.setattr(libp2p_import, "_CARRIED", str(tmp_path))
+    monkeypatch.setattr(sys, "path", [])
+    with pytest.raises(ImportError, match=r"lacks py-libp2p .* Install dep2p again"):
+        libp2p_import.tested_folder()
 
 
 @pytest.mark.real
 @pytest.mark.parametrize("module", ["transports.client_websocket", "noise.handshake"])
 def test_a_part_of_the_host_can_be_imported_first_as_the_simulation_and_the_benchmarks_do(module):
-    run(f"import sys; sys.modules['coincurve'] = None; import dep2p.host.{module}")
+    run(f"import dep2p.host.{module}")

@@ -1,4 +1,4 @@
-"""One build of the wheel, with the site in it, for the tests of both."""
+"""One build of the wheel, with the site in it, for all tests that need it."""
 
 import shutil
 import subprocess
@@ -13,7 +13,7 @@ SITE = "dep2p/cli/commands/docs/site.zip"
 
 def _build(tree):
     leftovers = shutil.ignore_patterns(
-        ".*", "build", "dist", "*.egg-info", "__pycache__", "*.zip", "node_modules", "venv"
+        ".*", "build", "dist", "*.egg-info", "__pycache__", "*.zip", "node_modules", "venv", "carried"
     )
     shutil.copytree(ROOT, tree, symlinks=True, ignore=leftovers, dirs_exist_ok=True)
     for link in [path for path in tree.rglob("*") if path.is_symlink()]:

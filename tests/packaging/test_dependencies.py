@@ -3,18 +3,16 @@
 import ast
 import re
 import sys
-import tomllib
 from importlib.metadata import packages_distributions
 from pathlib import Path
 
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from tests.packaging.declared import FOR_LIBP2P, PROJECT, REQUIRED
 from tests.syntax import imports_of
 
 ROOT = Path(__file__).resolve().parents[2]
-PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-REQUIRED = {canonicalize_name(each.name): each for each in map(Requirement, PROJECT["dependencies"])}
 OPTIONAL = {
     canonicalize_name(Requirement(text).name) for extra in PROJECT["optional-dependencies"].values() for text in extra
 }
@@ -38,7 +36,7 @@ def imported():
     return {
         frozenset(map(canonicalize_name, providers.get(name, [name]))): path
         for name, path in found.items()
-        if name != "dep2p" and name not in sys.stdlib_module_names
+        if name not in ("dep2p", "libp2p") and name not in sys.stdlib_module_names
     }
 
 
@@ -46,7 +44,7 @@ def test_imports_and_declared_dependencies_agree():
     imports = imported()
     declared = REQUIRED.keys() | OPTIONAL
     assert {names: path for names, path in imports.items() if not names & declared} == {}
-    assert REQUIRED.keys() - set().union(*imports) == USED_WITHOUT_IMPORT
+    assert REQUIRED.keys() - set().union(*imports) == USED_WITHOUT_IMPORT | FOR_LIBP2P
 
 
 def test_each_locked_version_is_within_its_declared_range():

@@ -45,40 +45,39 @@ def machine(tmp_path, monkeypatch):
     return machine
 
 
-@pytest.mark.parametrize("is_dev", [False, True])
-def test_both_commands_pass_over_a_system_s_older_python(machine, is_dev):
+def test_the_set_up_passes_over_a_system_s_older_python(machine):
     machine.minors["/usr/bin/python3"] = 11
     machine.install(11, 15)
-    assert bootstrap.choose_python(is_dev=is_dev) == "python3.15"
+    assert bootstrap.choose_python() == "python3.15"
 
 
 def test_an_environment_of_an_older_python_is_replaced(machine):
     machine.install(15)
     machine.make_venv(13, "dev")
-    assert bootstrap.choose_python(is_dev=True) == "python3.15"
+    assert bootstrap.choose_python() == "python3.15"
 
 
-def test_they_do_not_prefer_one_that_would_need_root_to_make_an_environment(machine):
+def test_it_does_not_prefer_one_that_would_need_root_to_make_an_environment(machine):
     machine.minors["/usr/bin/python3"] = 15
     machine.install(15)
     machine.missing["/usr/bin/python3"] = ["ensurepip"]
-    assert bootstrap.choose_python(is_dev=True) == "python3.15"
+    assert bootstrap.choose_python() == "python3.15"
 
 
 def test_a_named_python_outranks_the_system_s_and_its_environment_is_kept(machine, monkeypatch):
     machine.minors["/usr/bin/python3"] = 15
     machine.install(16)
     monkeypatch.setenv("PYTHON", "python3.16")
-    assert bootstrap.choose_python(is_dev=True) == "python3.16"
+    assert bootstrap.choose_python() == "python3.16"
     machine.make_venv(16, "dev")
     monkeypatch.delenv("PYTHON")
-    assert bootstrap.choose_python(is_dev=True) == bootstrap.PYTHON
+    assert bootstrap.choose_python() == bootstrap.PYTHON
 
 
 def test_a_python_that_is_too_old_is_refused_with_the_remedy(machine):
     machine.minors["/usr/bin/python3"] = bootstrap.OLDEST_MINOR - 1
     with pytest.raises(SystemExit, match=f"needs Python {OLDEST} or later, and none was found\n.*install one"):
-        bootstrap.choose_python(is_dev=False)
+        bootstrap.choose_python()
 
 
 @pytest.mark.real
@@ -119,13 +118,6 @@ def test_the_documents_and_the_projects_name_the_supported_version():
         assert tomllib.loads(text_of(name))["project"]["requires-python"] == f">={OLDEST}"
     assert text_of(".python-version") == f"{OLDEST}\n"
     assert f"FROM python:{OLDEST}-" in text_of("packaging/container/Containerfile")
-
-
-def test_the_manual_excludes_the_packages_that_a_node_does_not_use():
-    excluded = re.findall(r"(?m)^[\w-]+$", text_of("packaging/excludes.txt"))
-    manual = text_of("docs/howto/install.md")
-    assert tomllib.loads(re.search(r"(?m)^exclude-dependencies.*", manual)[0]) == {"exclude-dependencies": excluded}
-    assert f"{' '.join(excluded)} > excludes.txt" in manual
 
 
 @pytest.mark.long

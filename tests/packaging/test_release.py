@@ -64,7 +64,7 @@ def packaged(dist: Path, *words: str) -> list[str]:
 
 
 def test_the_hashes_hold_and_the_source_archive_has_no_trace_of_its_build(dist: Path, tmp_path: Path) -> None:
-    assert output("sha256sum", "--check", "SHA256SUMS", cwd=dist).count("\n") == 7
+    assert output("sha256sum", "--check", "SHA256SUMS", cwd=dist).count("\n") == 6
     with tarfile.open(next(dist.glob("*.tar.gz"))) as source:
         assert len({(member.mtime, member.uid, member.uname) for member in source}) == 1
     if os.environ.get("DEP2P_TEST_REBUILD"):
@@ -79,7 +79,7 @@ def test_the_package_has_all_that_a_daemon_and_its_dashboard_need(dist: Path) ->
             assert "uPlot" in fetch(output(*packaged(dist, "dashboard")).partition("#")[0] + "vendor/uPlot.iife.min.js")
         finally:
             daemon.kill()
-    assert not list(dist.glob("root/opt/dep2p/lib/*/site-packages/fastecdsa"))
+    assert not list(dist.glob("root/opt/dep2p/lib/*/site-packages/libp2p"))  # so it has run the carried one
     assert "\nExecStart=/usr/bin/dep2p " in (dist / "root/lib/systemd/system/dep2p.service").read_text()
     assert "_DEP2P_COMPLETE" in (dist / "root/usr/share/bash-completion/completions/dep2p").read_text()
     assert r"\-\-read\-only" in output("zcat", dist / "root/usr/share/man/man1/dep2p-dashboard.1.gz")

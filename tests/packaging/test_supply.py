@@ -45,9 +45,11 @@ def test_the_bill_of_materials_names_what_is_installed_as_it_is_locked() -> None
     bill = json.loads(done.stdout)
     assert (bill["bomFormat"], bill["specVersion"]) == ("CycloneDX", "1.5")
     components = {each["name"]: each for each in bill["components"]}
-    assert {"libp2p", "trio", "cryptography", "h11"} <= set(components)
+    assert {"trio", "cryptography", "h11"} <= set(components)
     assert not {"pytest", "ruff", "hypothesis", "mypy", "dep2p"} & set(components)
     assert not {"coincurve", "fastecdsa", "grpcio", "lru-dict", "miniupnpc"} & set(components)
+    (carried,) = (each for each in bill["metadata"]["component"]["components"] if each["name"] == "libp2p")
+    assert carried["licenses"] and carried["hashes"][0]["content"] in (ROOT / "packaging/carried.lock").read_text()
     lock = (ROOT / "requirements.lock").read_text().lower()
     for name, component in components.items():
         assert re.search(rf"^{re.escape(name)}(\[[^]]*\])?=={re.escape(component['version'])}\s", lock, re.MULTILINE), (

@@ -1,12 +1,14 @@
-"""The wheel holds every module of the checkout, and only under dep2p/, also where links are plain files."""
+"""The wheel holds every module of the checkout and py-libp2p, only under dep2p/, also where links are plain files."""
 
 import re
 import zipfile
+from importlib.metadata import distribution
 
 import pytest
 
 from tests.packaging.built_wheel import ROOT, SITE, built_wheel
 
+CARRIED = "dep2p/host/carried/"
 LINKED = ("protocols", "gossipsub", "cli", "spark_analytics")
 
 
@@ -26,7 +28,15 @@ def checkout_modules() -> set[str]:
 def test_wheel_contents(tmp_path_factory) -> None:
     with zipfile.ZipFile(built_wheel(tmp_path_factory)) as wheel:
         names = set(wheel.namelist())
-    assert {name for name in names if name.endswith(".py")} == checkout_modules()
+        carried = {name.removeprefix(CARRIED): wheel.read(name) for name in names if name.startswith(CARRIED)}
+    assert {name for name in names if name.endswith(".py") and not name.startswith(CARRIED)} == checkout_modules()
+    # The tests' environment has the same wheel of py-libp2p as an ordinary package.
+    assert carried == {
+        str(file): file.read_binary()
+        for file in distribution("libp2p").files
+        if re.match(r"libp2p/(?!.*\.pyc$)|libp2p-.*/(METADATA|licenses/)", str(file))
+    }
+    assert {"LICENSE-MIT", "LICENSE-APACHE"} <= {name.rpartition("/")[2] for name in carried}
     assert {re.sub(r"^dep2p-.*\.dist-info$", "dist-info", name.split("/")[0]) for name in names} == {
         "dep2p",
         "dist-info",

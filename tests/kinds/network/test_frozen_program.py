@@ -15,11 +15,9 @@ pytestmark = [
     pytest.mark.timeout(1200),
 ]
 
-EXCLUDED = ["coincurve", "fastecdsa", "grpc", "miniupnpc"]
-"""The modules of packaging/excludes.txt."""
 ONLY_FOR_TESTS = """
-    _pytest botocore deltalake django gevent hypothesis IPython mypy numpy opentelemetry pandas PIL psycopg psycopg2
-    pyarrow pydantic pygments pymysql pyspark pytest redis rich setuptools sqlalchemy tkinter
+    _pytest botocore deltalake django gevent httpx hypothesis IPython mypy numpy opentelemetry pandas PIL psycopg
+    psycopg2 pyarrow pydantic pygments pymysql pyspark pytest redis requests rich setuptools sqlalchemy tkinter
 """.split()
 """Libraries import these if they are there. A user's environment lacks them, and their analysis takes minutes."""
 
@@ -29,7 +27,7 @@ ONLY_FOR_TESTS = """
 def test_a_frozen_program_joins_a_realm_and_uses_a_queue(form, lab, tmp_path):
     hooks = [each.value for each in entry_points(group="pyinstaller40")]
     assert any(each.startswith("dep2p.") for each in hooks), "the installed dep2p is older than its hook: make setup"
-    absent = [f"--exclude-module={name}" for name in EXCLUDED + ONLY_FOR_TESTS]
+    absent = [f"--exclude-module={name}" for name in ONLY_FOR_TESTS]
     source = Path(__file__).with_name("frozen_program.py")
     built = subprocess.run(
         [sys.executable, "-m", "PyInstaller", f"--{form}", *absent, source],
@@ -41,6 +39,8 @@ def test_a_frozen_program_joins_a_realm_and_uses_a_queue(form, lab, tmp_path):
     if built.returncode and "ERROR: Python shared library" in built.stderr:
         pytest.skip("PyInstaller needs libpython, and this Python was built without it")
     assert built.returncode == 0, built.stderr
+
+    assert "/dep2p/host/carried/libp2p/abc.py" in next(tmp_path.glob("build/*/PYZ-*.toc")).read_text()
 
     program = tmp_path / "dist" / source.stem / (source.stem if form == "onedir" else "")
     machine = lab.host("laptop", ["192.168.7.2/24"], lab.switch("office"))

@@ -13,7 +13,7 @@ if ! command -v wine >/dev/null; then
     apt-get update -qq
     DEBIAN_FRONTEND=noninteractive packaging/without_services.sh apt-get install -y -qq --no-install-recommends wine wine64 >/dev/null
 fi
-if cmp -s requirements.lock "$out/locked"; then exit 0; fi
+if cat requirements.lock packaging/carried.lock | cmp -s - "$out/locked"; then exit 0; fi
 
 if [ ! -f "$out/python/bcryptprimitives.dll" ]; then
     micromamba search --platform win-64 --override-channels -c conda-forge 'python=3.15' 2>&1 | grep 'cp315' >/dev/null ||
@@ -28,8 +28,8 @@ if [ ! -f "$out/python/bcryptprimitives.dll" ]; then
 fi
 # Without the markers, which pip would evaluate for Linux.
 {
-    grep -oE '^[a-z][^ ]+' packaging/node.lock
+    grep -hoE '^[a-z][^ ]+' packaging/node.lock packaging/carried.lock
     grep -oE '^(setuptools|pytest|pluggy|iniconfig|paho-mqtt)==[^ ]+' requirements.lock
 } >"$out/wanted"
 .venv/bin/python -m pip download -q --no-deps --platform win_amd64 --python-version 3.15 -d "$out/wheels" -r "$out/wanted"
-cp requirements.lock "$out/locked"
+cat requirements.lock packaging/carried.lock >"$out/locked"

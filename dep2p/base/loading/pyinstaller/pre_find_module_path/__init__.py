@@ -1,0 +1,1 @@
+"""The hooks that PyInstaller runs before it looks for a module. It chooses the name of this folder."""
