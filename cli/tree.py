@@ -7,9 +7,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import cache
 from importlib import import_module
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
+lazy from difflib import get_close_matches
 
 import typer
+lazy from typer._click import Command, Context
 
 from dep2p import __version__
 from dep2p.cli.framework import completion
@@ -18,9 +20,6 @@ from dep2p.cli.framework.errors import ErrorReport, describe, show
 from dep2p.cli.framework.names import LABELS, MemberLabels, member_labels
 from dep2p.cli.framework.usage import PlainGroup, group_by_task, nearest_option
 from dep2p.errors.codes import EXIT_INTERRUPTED, EXIT_OK, EXIT_USAGE
-
-if TYPE_CHECKING:
-    from typer._click import Command, Context
 
 _TASKS: Final = {
     "Get started": {
@@ -237,8 +236,6 @@ def _usage_error(error: Any, args: list[str], *, json: bool) -> int:
 
 
 def _nearest(error: Any, context: "Context | None") -> str | None:
-    from difflib import get_close_matches
-
     name = type(error).__name__
     if context is None:
         return None

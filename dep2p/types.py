@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Final, Literal, NewType, Protocol
 
+lazy import base58
+
 PeerId = NewType("PeerId", str)
 """A libp2p peer id as base58 text, for example ``12D3KooW…``."""
 
@@ -57,8 +59,6 @@ def _decoded(peer: PeerId) -> bytes:
 
 @lru_cache(_PEER_IDS_CACHED_MAX)
 def _encoded(multihash: bytes) -> PeerId:
-    import base58
-
     return PeerId(base58.b58encode(multihash).decode("ascii"))
 
 
@@ -136,6 +136,4 @@ node. "unknown": it asked for none, or has restarted. "full": it has no room now
 
 
 def _from_base58(text: str) -> bytes:
-    import base58  # it loads OpenSSL, which most commands do not need
-
     return base58.b58decode(text)

@@ -1,19 +1,14 @@
-"""Writes every generated file of the checkout: the table of public names, the reference pages, and
-the types of the blocking client."""
+"""Writes every generated file of the checkout: the reference pages, and the types of the blocking client."""
 
 import sys
 from pathlib import Path
 
-from generators import public_modules
+from generators import api_reference, commands, metrics, routes, settings, sync_stub
 
 REFERENCE = Path(__file__).resolve().parents[1] / "docs" / "reference"
 
 
 def main() -> None:
-    public_modules.TABLE.write_text(public_modules.table(), "utf-8")
-    # These import dep2p, which reads that table.
-    from generators import api_reference, commands, metrics, routes, settings, sync_stub
-
     python = REFERENCE / "python"
     texts = {python / name: text for name, text in api_reference.reference(python).items()} | {
         REFERENCE / "cli.md": commands.reference(),

@@ -16,6 +16,7 @@ from dep2p.errors.outside_text import printable
 from dep2p.spark_analytics.job import JobResult
 from dep2p.spark_analytics.launch import launch
 from dep2p.spark_analytics.request import AnalysisError, AnalysisRequest
+lazy from dep2p.spark_analytics.ingest.sample import write_sample
 
 
 def parser() -> argparse.ArgumentParser:
@@ -69,8 +70,6 @@ def _say(text: str) -> None:
 
 def _train() -> int:
     """Make a small report, so that the JVM lists the classes that reports load."""
-    from dep2p.spark_analytics.ingest.sample import write_sample
-
     with tempfile.TemporaryDirectory(prefix="dep2p-train-") as scratch:
         write_sample(Path(scratch) / "traces")
         return main([f"{scratch}/traces", "--out", f"{scratch}/report", "--master", "local[2]", "--memory", "1g"])

@@ -25,6 +25,8 @@ from dep2p.spark_analytics.output import REPORT, TraceReport, claimed, write_out
 from dep2p.spark_analytics.queries import NamedQuery
 from dep2p.spark_analytics.request import InputError
 from dep2p.traces.files import files_below, is_repacked, parse_file_name, trace_files
+lazy from dep2p.spark_analytics.engines.spark_input import TraceSource
+lazy from dep2p.spark_analytics.table.sql import answers_in_report, session_of
 
 COMPACTED: Final = "compacted"
 """Silver of one report, while it is made. Not that of `dep2p.spark_analytics.follow`, which may share the directory."""
@@ -121,9 +123,6 @@ def check_urls(engine: AnalysisEngine, places: Sequence[str]) -> list[FileError]
     urls = [place for place in places if not is_local(place)]
     if not urls or engine.name != "spark":
         return []
-    from dep2p.spark_analytics.engines.spark_input import TraceSource  # loads PySpark
-    from dep2p.spark_analytics.table.sql import session_of
-
     return repacked_errors(TraceSource(session_of(engine)).repacked(urls))
 
 
@@ -197,8 +196,6 @@ def report_of(
     found.tables["suspects"] = suspects(found)
     figures = summary(found)
     if options.queries:
-        from dep2p.spark_analytics.table.sql import answers_in_report  # loads PySpark
-
         options.say("running the queries")
         places = [silver] if isinstance(silver, str) else silver
         found.answers = answers_in_report(engine, places, options.queries, options.analysis, found, survey)

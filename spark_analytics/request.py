@@ -4,14 +4,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, Self
+from typing import NamedTuple, Self
+
+lazy import msgspec
 
 from dep2p.errors.pickling import reduce_error
 from dep2p.spark_analytics.metrics.selection import ROWS_MAX, TraceSelection, parse_time, pattern_regex
-
-if TYPE_CHECKING:  # `dep2p --help` loads this module
-    from dep2p.spark_analytics.compare import FailRule
-    from dep2p.spark_analytics.queries import NamedQuery
+lazy from dep2p.spark_analytics.compare import FailRule, failures
+lazy from dep2p.spark_analytics.queries import NamedQuery, parse_queries
 
 
 class AnalysisError(Exception):
@@ -119,8 +119,6 @@ class AnalysisRequest:
     @classmethod
     def parsed(cls, **given: object) -> Self:
         """Make a request of the values that a parser of these fields found; None stands for the default."""
-        import msgspec
-
         try:
             return msgspec.convert({name: value for name, value in given.items() if value is not None}, cls)
         except msgspec.ValidationError as error:
@@ -205,14 +203,10 @@ class AnalysisRequest:
 
     def rules(self) -> list["FailRule"]:
         """Return the rules of ``fail_on``."""
-        from dep2p.spark_analytics.compare import FailRule
-
         return [FailRule.parse(text, may_be_relative=False) for text in self.fail_on]
 
     def queries(self) -> list["NamedQuery"]:
         """Return the queries of ``query``, read from their files. Raises `AnalysisError`."""
-        from dep2p.spark_analytics.queries import parse_queries
-
         try:
             return parse_queries(self.query)
         except ValueError as error:
@@ -225,8 +219,6 @@ class AnalysisRequest:
 
 def check_rules(rules: Sequence["FailRule"], before: Sequence[object], after: Sequence[object]) -> None:
     """Raise `AnalysisError` when a rule holds for the summaries ``after``, or names no figure of them."""
-    from dep2p.spark_analytics.compare import failures
-
     try:
         failed = failures(rules, before, after)
     except ValueError as error:

@@ -14,7 +14,6 @@ from pathlib import Path
 
 import pytest
 
-from generators import public_modules
 from tests.syntax import imports_of, statements_in, tree_of
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -229,5 +228,26 @@ def test_a_class_name_stands_for_one_class() -> None:
     assert not {name: found for name, found in places.items() if len(found) > 1}, "qualify the name of one of them"
 
 
-def test_the_table_of_public_names_is_up_to_date() -> None:
-    assert public_modules.TABLE.read_text("utf-8") == public_modules.table(), "run `make generate`"
+def lazy_names(tree: ast.Module) -> dict[str, str]:
+    """Each name that a module imports lazily, with its path."""
+    return {
+        alias.asname or alias.name: f"{getattr(each, 'module', '')}.{alias.name}"
+        for each in tree.body
+        if getattr(each, "is_lazy", False)
+        for alias in each.names
+    }
+
+
+def test_no_class_statement_loads_a_lazy_name() -> None:
+    """A struct or a protocol evaluates the annotations without quotes, and a dataclass the first name in quotes too."""
+    found = []
+    for path in python_files("dep2p", *CORES, "cli", "spark_analytics"):
+        tree = tree_of(path, "(?m)^lazy ")
+        lazy = lazy_names(tree).keys()
+        for cls in (each for each in statements_in(tree) if isinstance(each, ast.ClassDef)):
+            is_dataclass = any("dataclass" in ast.unparse(each) for each in cls.decorator_list)
+            for field in (each for each in cls.body if isinstance(each, ast.AnnAssign)):
+                names = {each.id for each in ast.walk(field.annotation) if isinstance(each, ast.Name)}
+                if lazy & {*names, *re.findall(r"\w+", ast.unparse(field.annotation))[:is_dataclass]}:
+                    found.append(f"{path}:{field.lineno}")
+    assert not found, "put the annotation in quotes, and make a dataclass a msgspec.Struct"

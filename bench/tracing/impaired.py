@@ -9,11 +9,10 @@ import sys
 import time
 import zlib
 from collections.abc import Callable
-from typing import Concatenate, Final, ParamSpec
+from typing import Concatenate, Final
 from unittest.mock import patch
 
 STEP_S: Final = 5
-_P = ParamSpec("_P")
 
 
 def _step_clock_at_signal() -> None:
@@ -28,8 +27,8 @@ def _step_clock_at_signal() -> None:
 def _ignore_one_in(count: int) -> None:
     from dep2p import Topic, Verdict
 
-    def with_validator(initialise: Callable[Concatenate[Topic, _P], None]) -> Callable[Concatenate[Topic, _P], None]:
-        def call(topic: Topic, /, *arguments: _P.args, **options: _P.kwargs) -> None:
+    def with_validator[**P](initialise: Callable[Concatenate[Topic, P], None]) -> Callable[Concatenate[Topic, P], None]:
+        def call(topic: Topic, /, *arguments: P.args, **options: P.kwargs) -> None:
             initialise(topic, *arguments, **options)
             topic.add_validator(lambda message: Verdict.ACCEPT if zlib.crc32(message.id) % count else Verdict.IGNORE)
 

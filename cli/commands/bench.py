@@ -6,9 +6,11 @@ import time
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
+lazy import anyio
+lazy from anyio.abc import TaskStatus
 
 from dep2p.cli.framework.command import Invocation, command, group
 from dep2p.cli.framework.errors import CliError
@@ -18,11 +20,8 @@ from dep2p.cli.framework.render import byte_count, duration
 from dep2p.cli.framework.resolve import resolve_peer
 from dep2p.errors import Dep2pError, HandlerError, NoHandlerError, StreamClosedError
 from dep2p.types import PeerId
-
-if TYPE_CHECKING:
-    from anyio.abc import TaskStatus
-
-    from dep2p.client import Client, ClientStream
+lazy from dep2p.client import Client, ClientStream, TopicMessage
+lazy from dep2p.protocols.timing.percentile import percentile
 
 NAME: Final = "dep2p.bench"
 _ITEM_BYTES: Final = 262_144
@@ -43,8 +42,6 @@ def serve(run: Invocation, realm: RealmOption = None) -> None:
     """Serve benchmarks: echo requests and publishes, and accept notifications, reliable messages and streams."""
 
     async def body(client: "Client") -> None:
-        import anyio
-
         async with anyio.create_task_group() as tasks:
             await tasks.start(_echo_requests, client, realm)
             await tasks.start(_count_notifies, client, realm)
@@ -57,8 +54,6 @@ def serve(run: Invocation, realm: RealmOption = None) -> None:
 
 
 async def _echo_requests(client: "Client", realm: str | None, *, task_status: "TaskStatus[None]") -> None:
-    import anyio
-
     async with client.reply(NAME, realm=realm, concurrency=256) as requests, anyio.create_task_group() as tasks:
         task_status.started()
         async for request in requests:
@@ -73,8 +68,6 @@ async def _count_notifies(client: "Client", realm: str | None, *, task_status: "
 
 
 async def _answer_publishes(client: "Client", realm: str, *, task_status: "TaskStatus[None]") -> None:
-    from dep2p.client import TopicMessage
-
     async with client.subscribe(f"{NAME}.{await client.peer_id()}", realm=realm) as messages:
         task_status.started()
         async for message in messages:
@@ -84,8 +77,6 @@ async def _answer_publishes(client: "Client", realm: str, *, task_status: "TaskS
 
 
 async def _echo_streams(client: "Client", realm: str | None, *, task_status: "TaskStatus[None]") -> None:
-    import anyio
-
     async with client.accept(NAME, realm=realm) as streams, anyio.create_task_group() as tasks:
         task_status.started()
         async for stream in streams:
@@ -168,7 +159,6 @@ def bench_delivery(
 @asynccontextmanager
 async def _one_call(client: "Client", kind: str, peer: PeerId, data: bytes, realm: str | None) -> AsyncGenerator[_Call]:
     """Yield the call that a benchmark repeats."""
-    import anyio
 
     async def deliver() -> None:
         await (await client.send(peer, NAME, data, reliable=True, ttl_s=_CALL_S, realm=realm)).wait()
@@ -209,8 +199,6 @@ def _timed_calls(
     run: Invocation, kind: str, peer_text: str, *, count: int, size: int, concurrency: int, realm: str | None
 ) -> None:
     async def body(client: "Client") -> tuple[str, list[float], float]:
-        import anyio
-
         peer = await resolve_peer(client, peer_text)
         data = os.urandom(size)
         taken: list[float] = []
@@ -249,8 +237,6 @@ def _timed_calls(
 def _report(
     run: Invocation, kind: str, peer: str, taken: Sequence[float], seconds: float, *, size: int, concurrency: int
 ) -> None:
-    from dep2p.protocols.timing.percentile import percentile
-
     ordered = sorted(taken)
     figures = {
         "min_ms": ordered[0] * 1000,

@@ -10,6 +10,9 @@ from dep2p.base.loading.distributions import HAS_NODE
 from dep2p.cli.framework.command import Invocation, command, group
 from dep2p.cli.framework.render import table
 from dep2p.config.environment import CHECK_FILE_ONLY
+lazy from dep2p.config.environment import RESERVED, RESERVED_STARTS
+lazy from dep2p.config.loader import example_toml, setting_variables
+lazy from dep2p.daemon.preflight import certificate_warnings, check_start
 
 FileOption = Annotated[Path | None, typer.Option("--config", description="Read this file instead of the default one.")]
 
@@ -51,8 +54,6 @@ def check_config(
     config = run.config(file=given)
     warnings = list(config.warnings)
     if HAS_NODE and not file_only:
-        from dep2p.daemon.preflight import certificate_warnings, check_start
-
         check_start(config)
         warnings += certificate_warnings(config)
     for text in warnings:
@@ -78,8 +79,6 @@ def config_path(run: Invocation) -> None:
 
 def example_config(run: Invocation) -> None:
     """Print a file with every key, its meaning and its default."""
-    from dep2p.config.loader import example_toml
-
     text = example_toml()
     if run.json:
         run.emit({"toml": text})
@@ -89,9 +88,6 @@ def example_config(run: Invocation) -> None:
 
 def list_variables(run: Invocation) -> None:
     """List every DEP2P_* variable and what it sets; other variables are ignored."""
-    from dep2p.config.environment import RESERVED, RESERVED_STARTS
-    from dep2p.config.loader import setting_variables
-
     uses = {name: f"[{key.section}] {key.name}" for name, key in setting_variables().items()} | dict(RESERVED)
     uses |= {f"{start}*": "tests and benchmarks" for start in RESERVED_STARTS}
     if run.json:

@@ -8,6 +8,10 @@ import typer
 from dep2p.base.concurrency.imports import lasting_objects
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
+lazy from dep2p.base.system.process import obey_stop_signals_as_init
+lazy from dep2p.cli.commands.daemon_end import DaemonLock
+lazy from dep2p.client import Client
+lazy from dep2p.config.daemon_options import parse_daemon_options
 
 AddrsOption = list[str] | None
 _CLOSING_MAX_S = 60.0
@@ -65,9 +69,6 @@ def daemon(
 
     Under nohup, it ignores SIGHUP.
     """
-    from dep2p.base.system.process import obey_stop_signals_as_init
-    from dep2p.config.daemon_options import parse_daemon_options
-
     obey_stop_signals_as_init()
     repeated = {"--listen": listen, "--advertise": advertise, "--bootstrap": bootstrap, "--set": settings}
     single = {"--log-level": log_level, "--log-format": log_format, "--trace-json": trace_json}
@@ -97,7 +98,6 @@ def shutdown(
     ] = False,
 ) -> None:
     """Stop the running daemon. It drains first, so that work in flight can finish."""
-    from dep2p.client import Client
 
     async def body(client: Client) -> None:
         await client.admin.shutdown()
@@ -113,8 +113,6 @@ def shutdown(
 
 
 def _shut_down_and_wait(run: Invocation) -> None:
-    from dep2p.cli.commands.daemon_end import DaemonLock
-    from dep2p.client import Client
 
     async def body(client: Client) -> tuple[DaemonLock, float]:
         status, limits = await client.status(), (await client.admin.config()).values["limits"]

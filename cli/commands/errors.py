@@ -8,6 +8,7 @@ from dep2p.cli.framework.command import Invocation, command, group
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.render import table
 from dep2p.errors.codes import ERRORS, EXIT_NOT_FOUND, ErrorInfo, error_info, find
+lazy from dep2p.control.errors import codes_by_class_name
 
 
 def _as_json(info: ErrorInfo) -> dict[str, object]:
@@ -23,8 +24,6 @@ def _as_json(info: ErrorInfo) -> dict[str, object]:
 
 def _code_of_name(name: str) -> str:
     """Return the code of an exception, by its name in Python or in go-dep2p. Raises ``KeyError``."""
-    from dep2p.control.errors import codes_by_class_name
-
     codes = {each.lower().removesuffix("error"): code for each, code in codes_by_class_name().items()}
     codes["timeout"] = codes["requesttimeout"]
     return codes[name.strip().rpartition(".")[2].lower().removesuffix("error").removeprefix("err")]

@@ -1,17 +1,16 @@
 """``dep2p events``: events of the node, one JSON object per line."""
 
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from dep2p.cli.framework.closed_output import until_output_closes
 from dep2p.cli.framework.command import Invocation, command, feed_fields
 from dep2p.errors.outside_text import printable
-
-if TYPE_CHECKING:
-    from dep2p.client import Client
-    from dep2p.client.models import Event
+lazy from dep2p.client import Client, FeedInterrupted, FeedResumed
+lazy from dep2p.client.models import Event
+lazy from dep2p.topic_types import Lagged
 
 
 def events(
@@ -27,9 +26,6 @@ def events(
     """Print connection and membership events as JSON, one object per line."""
 
     async def body(client: "Client") -> None:
-        from dep2p.client import FeedInterrupted, FeedResumed
-        from dep2p.topic_types import Lagged
-
         seen = 0
         async with client.events(types or ()) as stream:
             run.say("waiting for events; press Ctrl-C to stop")

@@ -1,6 +1,6 @@
 """``dep2p listen``: print notifies as they come."""
 
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -11,10 +11,9 @@ from dep2p.cli.framework.names import member_label
 from dep2p.cli.framework.payloads import RealmOption, check_name, show_payload
 from dep2p.cli.framework.render import byte_count, headers_json, headers_text, payload
 from dep2p.errors.outside_text import printable
-
-if TYPE_CHECKING:
-    from dep2p.client import Client
-    from dep2p.protocols.messaging.incoming import Notification
+lazy from dep2p.client import Client
+lazy from dep2p.protocols.messaging.incoming import Notification
+lazy from dep2p.topic_types import Lagged
 
 
 def listen(
@@ -33,8 +32,6 @@ def listen(
     check_name(name)
 
     async def body(client: "Client") -> None:
-        from dep2p.topic_types import Lagged
-
         seen = 0
         async with client.listen(name, realm=realm) as notifications:
             run.say(f"waiting for notifications {name!r}; press Ctrl-C to stop")

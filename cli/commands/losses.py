@@ -7,6 +7,7 @@ import typer
 
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.errors.outside_text import one_line
+lazy from dep2p.control.losses import DataLosses
 
 
 def losses(
@@ -14,8 +15,6 @@ def losses(
     acknowledge: Annotated[bool, typer.Option("--acknowledge", description="Stop reporting these losses.")] = False,
 ) -> None:
     """List the accepted messages that the node has dropped, and what it has lost to damaged or missing files."""
-    from dep2p.control.losses import DataLosses
-
     if acknowledge:
         found = run.with_transport(lambda transport: transport.ask("DELETE", "/v1/losses", DataLosses)).losses
     else:

@@ -1,7 +1,7 @@
 """``dep2p mqtt``: the clients of the daemon's MQTT listener, and the move from Mosquitto."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -10,9 +10,8 @@ from dep2p.cli.framework.command import Invocation, command, group
 from dep2p.cli.framework.names import member_label
 from dep2p.cli.framework.render import table
 from dep2p.errors.outside_text import one_line
-
-if TYPE_CHECKING:
-    from dep2p.control.mqtt import MqttClientSummary, MqttSiteSummary
+lazy from dep2p.cli.commands.mosquitto_conf import import_mosquitto
+lazy from dep2p.control.mqtt import EndMqttSession, MqttClientSummary, MqttSessionEnded, MqttSiteSummary, filters_text
 
 _BACKLOG_HEAD: Final = ("BACKLOG", "DROPPED", "SUBSCRIPTIONS")
 
@@ -50,8 +49,6 @@ def _client_cells(client: "MqttClientSummary") -> list[str]:
 
 
 def _backlog_cells(receiver: "MqttClientSummary | MqttSiteSummary") -> list[str]:
-    from dep2p.control.mqtt import filters_text
-
     return [str(receiver.backlog), str(receiver.dropped), one_line(filters_text(receiver.subscriptions)) or "-"]
 
 
@@ -67,8 +64,6 @@ def end_session(
     yes: YesOption = False,
 ) -> None:
     """End a client's session, with its subscriptions and the messages that wait for it."""
-    from dep2p.control.mqtt import EndMqttSession, MqttSessionEnded
-
     ask(run, f"End the session of {client_id!r}, and drop its waiting messages?", yes=yes)
     call = EndMqttSession(client_id=client_id, login="" if login == "-" else login)
     ended = run.with_transport(lambda transport: transport.ask("POST", "/v1/mqtt/end-session", MqttSessionEnded, call))
@@ -82,8 +77,6 @@ def import_settings(
     run: Invocation, file: Annotated[Path, typer.Argument(description="Mosquitto's configuration.", metavar="FILE")]
 ) -> None:
     """Print the settings for a mosquitto.conf, and name each line that they do not carry over."""
-    from dep2p.cli.commands.mosquitto_conf import import_mosquitto
-
     found = import_mosquitto(file)
     if run.json:
         run.emit(found.as_json())

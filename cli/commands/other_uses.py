@@ -3,16 +3,14 @@
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from shlex import quote
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
 from dep2p.base.concurrency.exception_groups import first_error
 from dep2p.cli.framework.command import Invocation
 from dep2p.cli.framework.errors import CliError, describe
 from dep2p.cli.framework.ids_in_text import with_names
 from dep2p.errors import Dep2pError
-
-if TYPE_CHECKING:
-    from dep2p.client import Client
+lazy from dep2p.client import Client
 
 _Sought = Literal["topic", "service", "handler", "peer"]
 _NOT_FOUND: Final[dict[_Sought, str]] = {"topic": "D5013", "service": "D5017", "handler": "D5003", "peer": "D4001"}

@@ -1,7 +1,7 @@
 """``dep2p peer``: the peers that the node is connected to."""
 
 import time
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -14,10 +14,8 @@ from dep2p.cli.framework.resolve import refuse_self, resolve_peer
 from dep2p.errors import RequestTimeoutError
 from dep2p.errors.codes import EXIT_OK, EXIT_TIMEOUT
 from dep2p.errors.outside_text import printable
-
-if TYPE_CHECKING:
-    from dep2p.client import BlockedPeer, Client
-    from dep2p.control.replies import ConnectedPeer, ConnectionSummary, PeerSummary
+lazy from dep2p.client import BlockedPeer, Client
+lazy from dep2p.control.replies import ConnectedPeer, ConnectionSummary, PeerSummary
 
 PeerArgument = Annotated[str, typer.Argument(description="Peer id, or an abbreviation of a known one.", metavar="PEER")]
 

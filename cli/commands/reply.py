@@ -8,9 +8,16 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from traceback import print_exception
 from types import TracebackType
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
+lazy import json
+lazy from collections.abc import AsyncGenerator, AsyncIterator
+lazy from contextlib import AbstractAsyncContextManager
+lazy from importlib.util import module_from_spec, spec_from_file_location
 
 import typer
+lazy import anyio
+lazy import anyio.to_thread
+lazy from anyio.abc import ByteReceiveStream, Process
 
 from dep2p.base.concurrency.exception_groups import unwrap_single
 from dep2p.base.files.presence import exists, is_file
@@ -24,17 +31,11 @@ from dep2p.control.errors import code_of
 from dep2p.errors import Dep2pError, HandlerError, MessageTooLargeError
 from dep2p.errors.codes import EXIT_NOT_FOUND
 from dep2p.errors.outside_text import environment
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator
-    from contextlib import AbstractAsyncContextManager
-
-    from anyio.abc import ByteReceiveStream, Process
-
-    from dep2p.client import Client
-    from dep2p.protocols.messaging.incoming import IncomingRequest
-    from dep2p.protocols.services.options import ServiceOptions
-    from dep2p.topic_types import TopicMessage
+lazy from dep2p.client import Client
+lazy from dep2p.protocols.messaging.incoming import IncomingRequest, Request
+lazy from dep2p.protocols.services.options import ServiceOptions
+lazy from dep2p.topic_types import TopicMessage
+lazy from dep2p.types import PeerId, RealmId
 
 Answerer = Callable[["IncomingRequest"], Awaitable[bytes]]
 
@@ -147,8 +148,6 @@ async def _questions(
     run: Invocation, client: "Client", topic: str, group: str | None, realm: str | None
 ) -> "AsyncGenerator[AsyncIterator[IncomingRequest]]":
     """Yield, as requests, the messages of a topic whose authors wait for answers."""
-    from dep2p.topic_types import TopicMessage
-
     async with client.subscribe(topic, group=group, realm=realm) as messages:
 
         async def questions() -> "AsyncGenerator[IncomingRequest]":
@@ -163,10 +162,6 @@ async def _questions(
 
 
 def _as_request(message: "TopicMessage") -> "IncomingRequest":
-    import anyio
-
-    from dep2p.protocols.messaging.incoming import IncomingRequest, Request
-    from dep2p.types import PeerId, RealmId
 
     async def respond(body: bytes, error: str | None) -> None:
         outcome = await (message.reply(body) if error is None else message.fail(error))
@@ -209,8 +204,6 @@ async def _serve(
     concurrency: int,
     incoming: "AbstractAsyncContextManager[AsyncIterator[IncomingRequest]]",
 ) -> None:
-    import anyio
-
     answered = taken = 0
     slots = anyio.Semaphore(concurrency)
 
@@ -277,11 +270,6 @@ def _report(run: Invocation, request: "IncomingRequest", number: int, outcome: b
 
 async def _run_program(program: str, request: "IncomingRequest") -> bytes:
     """Run a shell command; return its stdout. Raises HandlerError for a non-zero exit, with the end of its stderr."""
-    import json
-    import os
-
-    import anyio
-
     variables = {
         "DEP2P_PEER": str(request.peer),
         "DEP2P_NAME": str(request.name),
@@ -307,8 +295,6 @@ async def _run_program(program: str, request: "IncomingRequest") -> bytes:
 
 async def _talk(process: "Process", data: bytes) -> tuple[bytes, bytes]:
     """Feed stdin and read both outputs at once, so that neither side waits for the other."""
-    import anyio
-
     stdin, out, err = process.stdin, process.stdout, process.stderr
     assert stdin is not None and out is not None and err is not None
     parts: dict[str, bytearray] = {"out": bytearray(), "err": bytearray()}
@@ -339,8 +325,6 @@ async def _talk(process: "Process", data: bytes) -> tuple[bytes, bytes]:
 async def _end(process: "Process") -> None:
     """Kill the command and its children, if they still run, and wait for it."""
 
-    import anyio
-
     with anyio.CancelScope(shield=True):
         if process.returncode is None:
             end_group(process.pid, force=True)
@@ -355,8 +339,6 @@ def _script_answerer(text: str) -> Answerer:
     function = _load(Path(path_text), function_name)
 
     async def call(request: "IncomingRequest") -> bytes:
-        import anyio.to_thread
-
         try:
             if inspect.iscoroutinefunction(function):
                 result = await function(request)
@@ -385,8 +367,6 @@ def _from_file(trace: TracebackType | None, path: str) -> TracebackType | None:
 
 
 def _load(path: Path, function_name: str) -> Callable[..., object]:
-    from importlib.util import module_from_spec, spec_from_file_location
-
     spec = spec_from_file_location(path.stem, path) if is_file(path) else None
     if spec is None or spec.loader is None:
         if not exists(path):

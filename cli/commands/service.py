@@ -2,7 +2,8 @@
 
 from datetime import UTC, datetime
 from shlex import quote
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
+lazy from collections.abc import Mapping
 
 import typer
 
@@ -17,13 +18,9 @@ from dep2p.cli.framework.value_completion import services
 from dep2p.errors import Dep2pError
 from dep2p.errors.codes import EXIT_FAILED, EXIT_OK
 from dep2p.errors.outside_text import one_line
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from dep2p.client import Client
-    from dep2p.control.replies import ServiceAnswer
-    from dep2p.types import PeerId
+lazy from dep2p.client import Client
+lazy from dep2p.control.replies import ServiceAnswer
+lazy from dep2p.types import PeerId
 
 NameArgument = Annotated[
     str, typer.Argument(description="The name of the service.", metavar="NAME", autocompletion=services)

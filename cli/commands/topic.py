@@ -1,7 +1,7 @@
 """``dep2p topic``: the topics that this node is in, and their other peers."""
 
 import sys
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal
 
 import typer
 
@@ -11,10 +11,8 @@ from dep2p.cli.framework.names import name_or_id
 from dep2p.cli.framework.payloads import RealmOption
 from dep2p.cli.framework.render import table
 from dep2p.errors.outside_text import printable
-
-if TYPE_CHECKING:
-    from dep2p.client import Client
-    from dep2p.control.replies import TopicPeers
+lazy from dep2p.client import Client
+lazy from dep2p.control.replies import TopicPeers
 
 
 def list_topics(run: Invocation) -> None:

@@ -7,14 +7,16 @@ import sys
 from collections.abc import Generator
 from contextlib import contextmanager
 from typing import Final
+lazy import asyncio
+lazy import select
+
+lazy import anyio
 
 _LOOK_S: Final = 0.2
 
 
 def is_output_closed() -> bool:
     """Whether stdout is a pipe or socket that nobody reads any more. Windows cannot tell."""
-    import select
-
     if sys.platform == "win32" or not hasattr(select, "poll"):
         return False
     poll = select.poll()
@@ -28,10 +30,6 @@ def is_output_closed() -> bool:
 @contextmanager
 def until_output_closes() -> Generator[None]:
     """Leave the block, without an error, when stdout has lost its reader."""
-    import asyncio
-
-    import anyio
-
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle
 

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final, TextIO
+lazy from json import dumps
 
 from dep2p.base.concurrency.exception_groups import first_error
 from dep2p.base.loading.distributions import NotInstalledError, explained
@@ -149,8 +150,6 @@ def show(failure: ErrorReport, *, json: bool, stream: TextIO | None = None) -> N
     """Print a failure to stderr: four lines, or one JSON problem."""
     target = sys.stderr if stream is None else stream
     if json:
-        from json import dumps
-
         text = printable_json(dumps(failure.problem(), ensure_ascii=False))
     else:
         text = failure.text()

@@ -3,16 +3,15 @@
 import textwrap
 from collections.abc import Iterator
 from functools import cache
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
+lazy from difflib import get_close_matches
 
 import typer
+lazy from typer._click import Command
 
 from dep2p.cli.framework.command import MANUALS, Invocation, Manual, command
 from dep2p.cli.framework.errors import EXIT_MEANINGS, CliError
 from dep2p.cli.framework.usage import PlainGroup, records, usage_pieces
-
-if TYPE_CHECKING:
-    from typer._click import Command
 
 _WIDTH: Final = 100
 _INDENT: Final = " " * 7
@@ -20,8 +19,6 @@ _INDENT: Final = " " * 7
 
 def find(root: "Command", words: list[str]) -> tuple[list[str], "Command"]:
     """Return the command that the words name. Raises :class:`CliError` with the nearest one."""
-    from difflib import get_close_matches
-
     path: list[str] = []
     found = root
     for word in words:

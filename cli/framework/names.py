@@ -5,14 +5,13 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dep2p.cli.framework.render import short_peer
 from dep2p.errors import Dep2pError
 from dep2p.errors.outside_text import one_line
-
-if TYPE_CHECKING:
-    from dep2p.client import Client
+lazy from dep2p.cli.framework.resolve import chosen_names, member_names
+lazy from dep2p.client import Client
 
 _FRESH_S: Final = 60.0
 _NEWCOMER_S: Final = 1.0
@@ -29,8 +28,6 @@ async def member_labels(client: "Client") -> dict[str, str]:
     A name stands alone only if an admin gave it and it means one member. Any member can choose the field ``name``, so
     the short id follows such a name.
     """
-    from dep2p.cli.framework.resolve import chosen_names, member_names
-
     certified = dict.fromkeys(await member_names(client))
     uses = Counter(name for name, _ in certified)
     labels: dict[str, str] = {}

@@ -2,17 +2,16 @@
 
 import re
 from collections.abc import Sequence
+lazy import logging
 
 from dep2p.cli.framework.command import Invocation
 from dep2p.errors.outside_text import one_line
+lazy from dep2p.calls import mqtt_hint
+lazy from dep2p.protocols.rights.right_set import OWN_NAME
 
 
 def warn_of_wildcards(run: Invocation, pattern: str) -> None:
     """Warn of an MQTT filter or a glob, and keep the client from printing the same warning."""
-    import logging
-
-    from dep2p.calls import mqtt_hint
-
     if hint := mqtt_hint.mqtt_filter_hint(pattern):
         logging.getLogger(mqtt_hint.__name__).addHandler(logging.NullHandler())
         run.warn(hint)
@@ -20,8 +19,6 @@ def warn_of_wildcards(run: Invocation, pattern: str) -> None:
 
 def warn_of_placeholders(run: Invocation, rights: Sequence[str] | None) -> None:
     """Warn of each token that has braces and does not stand for the holder's name, and of MQTT filters."""
-    from dep2p.protocols.rights.right_set import OWN_NAME
-
     for right in ",".join(rights or ()).split(","):
         warn_of_wildcards(run, right.partition(":")[2].strip())
     for token in dict.fromkeys(re.split(r"[.,:\s]", ",".join(rights or ()))):

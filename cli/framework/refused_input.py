@@ -2,12 +2,9 @@
 
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from typing import TypeVar
 
 from dep2p.cli.framework.errors import CliError
 from dep2p.errors import Dep2pError
-
-T = TypeVar("T")
 
 
 class InputRefusal:
@@ -16,7 +13,7 @@ class InputRefusal:
     def __init__(self) -> None:
         self._error: CliError | None = None
 
-    async def until_refused(self, items: AsyncGenerator[T]) -> AsyncGenerator[T]:
+    async def until_refused[T](self, items: AsyncGenerator[T]) -> AsyncGenerator[T]:
         """Yield the items before the bad one."""
         try:
             async with aclosing(items):

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
+lazy import logging
 
 from dep2p.errors.outside_text import one_line
 
@@ -23,8 +24,6 @@ _CALLBACK_ADVICE: Final = {
 @lru_cache(maxsize=256)
 def warn_once(text: str, logger: str = "dep2p") -> None:
     """Log a warning, unless this process has logged the same one lately."""
-    import logging  # most commands start without it
-
     logging.getLogger(logger).warning("%s", one_line(text))
 
 

@@ -41,6 +41,7 @@ from dep2p.protocols.realm.ledger.signer import ADMIN_GRANT, CERTIFICATE_LIFE_S,
 from dep2p.protocols.realm.member_record import ADDRS_MAX, fitting_addrs
 from dep2p.protocols.wire.cbor import decode_bounded, encode_canonical
 from dep2p.types import PeerId, RealmId
+lazy from dep2p.calls.pasted_invite import pasted_invites
 
 NAME_CHARACTERS_MAX: Final = 64
 PASSPHRASE_CHARACTERS_MIN: Final = 12
@@ -332,8 +333,6 @@ class Realm(BaseRealm):
         """
         if len(text) > _FILE_BYTES_MAX:
             raise RealmFileError(f"this invite has {len(text)} characters: no invite is that long.")
-        from dep2p.calls.pasted_invite import pasted_invites
-
         pasted = list(pasted_invites(text))
         payloads = {payload for prefix, words in pasted if (payload := _intact_payload(prefix, words)) is not None}
         if len(payloads) > 1:

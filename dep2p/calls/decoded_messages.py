@@ -3,9 +3,9 @@
 import copy
 import logging
 from collections.abc import AsyncIterator, Callable
-from typing import Any, Generic, Self
+from typing import Any, Self
 
-from dep2p.base.encoding.bodies import BodyDecoder, BodyT
+from dep2p.base.encoding.bodies import BodyDecoder
 from dep2p.errors import InvalidBodyError
 from dep2p.errors.outside_text import one_line
 from dep2p.topic_types import UNREAD_MARK, InvalidMessage, Lagged, TopicMessage
@@ -45,7 +45,7 @@ class IgnoredMessages:
             )
 
 
-class DecodedMessages(Generic[BodyT]):
+class DecodedMessages[BodyT = bytes]:
     """The items of a subscription with decoded bodies, and an `InvalidMessage` in place of each that does not fit."""
 
     def __init__(

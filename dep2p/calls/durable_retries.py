@@ -4,6 +4,8 @@ import logging
 import math
 from typing import Final
 
+lazy import anyio
+
 from dep2p.base.encoding.typed_handlers import Handler
 from dep2p.base.seams import time
 from dep2p.calls.earlier_failures import EarlierFailures, is_marked_as_retry
@@ -42,8 +44,6 @@ class RetriedHandler:
         retry_delay_s: float | None,
         messages: BaseSubscription,
     ) -> None:
-        import anyio  # a daemon does not load it
-
         self._handler = handler
         self._without_lines = EarlierFailures(handler)
         self._topic = topic

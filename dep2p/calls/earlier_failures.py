@@ -6,6 +6,8 @@ Such a daemon has no lines: it sends later messages ahead of those that it has s
 import math
 from typing import Final
 
+lazy import anyio
+
 from dep2p.base.encoding.typed_handlers import Handler
 from dep2p.base.seams import time
 from dep2p.gossipsub.headers import OwnHeader
@@ -26,8 +28,6 @@ class EarlierFailures:
     """Calls a handler, and before each message tries those again that were set aside since the last success."""
 
     def __init__(self, handler: Handler) -> None:
-        import anyio  # a daemon does not load it
-
         self._handler = handler
         self._kept: dict[bytes, TopicMessage] = {}
         self._handled: dict[bytes, None] = {}

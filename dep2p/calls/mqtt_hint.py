@@ -8,6 +8,7 @@ from collections.abc import Iterable
 
 from dep2p.base.mistake_warnings import warn_once
 from dep2p.base.topic_patterns import has_wildcard
+lazy from dep2p.protocols.mqtt.topics import native_filter
 
 
 def mqtt_filter_hint(topic: str) -> str | None:
@@ -17,8 +18,6 @@ def mqtt_filter_hint(topic: str) -> str | None:
     """
     levels = topic.split("/" if "/" in topic else ".")
     if "+" in levels or levels[-1] == "#":
-        from dep2p.protocols.mqtt.topics import native_filter
-
         pattern = native_filter("/".join(levels))
         cause = f"MQTT's wildcards + and # are ordinary characters in {topic!r}"
         if "/" not in topic:

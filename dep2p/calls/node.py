@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Literal, NamedTuple, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NamedTuple, Unpack, overload
 
 from dep2p.base.arguments import (
     WrongTypeError,
@@ -20,24 +20,23 @@ from dep2p.base.arguments import (
     checked_by_subclasses,
     unchecked,
 )
-from dep2p.base.encoding.bodies import Payload, T, encode_message, encode_with_options
+from dep2p.base.encoding.bodies import Payload, encode_message, encode_with_options
 from dep2p.base.encoding.responses import (
     answer_decoder_of,
 )
-from dep2p.base.encoding.typed_handlers import AnsweringHandler, Handler, TakingHandler
+from dep2p.base.encoding.typed_handlers import Handler
 from dep2p.base.handler_path import HandlerKind, Opening, handler_path
 from dep2p.base.limits import HANDLER_CONCURRENCY, NOTIFY_CONCURRENCY
 from dep2p.base.mistake_warnings import warn_of_assigned_callback, warn_of_text_flags, warn_once
 from dep2p.calls.files.options import ReceiveFileOptions
 from dep2p.calls.mqtt_hint import warn_of_mqtt_filter, warn_of_pattern_as_name
 from dep2p.calls.realms import RealmChoice
+from dep2p.calls.receipts import ReliablePublish
 from dep2p.calls.topic_handlers import HandlingRules, TopicHandler
 from dep2p.calls.topics import (
     BaseSubscription,
     PublishOptions,
     ReaderOptions,
-    SubscriptionT,
-    TopicPublishT,
     check_keep_seat,
 )
 from dep2p.calls.unentered import MustBeEntered
@@ -73,14 +72,12 @@ from dep2p.topic_types import (
     check_retain,
 )
 from dep2p.types import Headers, PeerId
+lazy from dep2p.calls.files.receiving import received_files
+lazy from dep2p.calls.files.sending import check_source, send_over
+lazy from dep2p.calls.files.transfer import FileTransfer, TransferStream, check_progress, local_path, source_path
+lazy from dep2p.calls.files.turns import line_of
+lazy from dep2p.protocols.messaging.file_transfer import PROTOCOL_NAME
 
-if TYPE_CHECKING:
-    from dep2p.calls.files.transfer import FileTransfer, TransferStream
-
-ReceiptT = TypeVar("ReceiptT")
-StreamT = TypeVar("StreamT", bound="TransferStream")
-GatheringT = TypeVar("GatheringT")
-H = TypeVar("H", bound=Handler)
 RequestHandler = Callable[[Request], Awaitable[bytes]]
 NotifyHandler = Callable[[Notification], Awaitable[None]]
 
@@ -120,7 +117,7 @@ class Serving(NamedTuple):
 
 
 @checked_by_subclasses
-class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicPublishT]):
+class BaseNode[ReceiptT, StreamT: TransferStream, SubscriptionT, GatheringT, TopicPublishT: ReliablePublish](ABC):
     """A node as a program calls it: directly, or through the control API."""
 
     _opening: ClassVar[Opening] = "client"
@@ -146,7 +143,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
     ) -> bytes: ...
 
     @overload
-    async def request(
+    async def request[T](
         self,
         peer: str,
         name: str,
@@ -349,11 +346,6 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         NoHandlerError (the member is not receiving), ``OSError``, ``ValueError`` (the file's name is hidden or
         invalid), and as :meth:`stream`.
         """
-        from dep2p.calls.files.sending import check_source, send_over
-        from dep2p.calls.files.transfer import check_progress, source_path
-        from dep2p.calls.files.turns import line_of
-        from dep2p.protocols.messaging.file_transfer import PROTOCOL_NAME
-
         check_progress(progress)
         if not timeout_s > 0:
             raise ValueError(f"timeout_s is {timeout_s}: it must be above 0")
@@ -393,17 +385,13 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
 
         Raises ``OSError`` for a directory that cannot be written and on Windows, and the errors of :meth:`accept`.
         """
-        from dep2p.calls.files.receiving import received_files
-        from dep2p.calls.files.transfer import check_progress, local_path
-        from dep2p.protocols.messaging.file_transfer import PROTOCOL_NAME
-
         check_options("receive_files", options, ReceiveFileOptions)
         check_progress(progress)
         streams = self.accept(name or PROTOCOL_NAME, realm=realm)
         receiving = received_files(streams, name or PROTOCOL_NAME, local_path(directory), options, progress)
         return MustBeEntered(self._hosted(receiving, "receive_files()"), "receive_files()")
 
-    def _hosted(self, block: AbstractAsyncContextManager[T], what: str) -> AbstractAsyncContextManager[T]:
+    def _hosted[T](self, block: AbstractAsyncContextManager[T], what: str) -> AbstractAsyncContextManager[T]:
         """Let another task leave a block that has tasks of its own, if the event loop allows that."""
         return block
 
@@ -425,7 +413,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
     ) -> bytes: ...
 
     @overload
-    async def request_any(
+    async def request_any[T](
         self,
         name: str,
         body: Payload,
@@ -653,7 +641,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
     # Handlers
 
     @unchecked
-    def on_request(
+    def on_request[AnsweringHandler: Callable[[Any], Awaitable[Payload]]](
         self,
         name: str,
         *,
@@ -688,7 +676,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         return self._decorator("request", name, register)
 
     @unchecked
-    def on_notify(
+    def on_notify[TakingHandler: Callable[[Any], Awaitable[None]]](
         self,
         name: str,
         *,
@@ -728,7 +716,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         )
 
     @unchecked
-    def on_message(
+    def on_message[TakingHandler: Callable[[Any], Awaitable[None]]](
         self,
         topic: str,
         *,
@@ -777,7 +765,9 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         register = partial(self._on_message, at, reading, catch_up, replace=replace)
         return self._decorator("topic", topic, lambda handler: register(TopicHandler(topic, handler, rules)))
 
-    def _decorator(self, kind: HandlerKind, name: str, register: Callable[[Handler], object]) -> Callable[[H], H]:
+    def _decorator[H: Handler](
+        self, kind: HandlerKind, name: str, register: Callable[[Handler], object]
+    ) -> Callable[[H], H]:
         if kind != "topic":
             warn_of_pattern_as_name(name)
 

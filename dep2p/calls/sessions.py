@@ -2,7 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable
-from typing import Generic, Literal, Protocol, TypeVar
+from typing import Literal, Protocol
 
 from dep2p.base.arguments import checked_by_subclasses
 from dep2p.base.mistake_warnings import warn_of_text_flags
@@ -71,10 +71,7 @@ class AnsweringSession(Protocol):
     async def fail(self, request_id: int, text: str) -> None: ...
 
 
-SessionT = TypeVar("SessionT", bound=AnsweringSession)
-
-
-class BaseSessionRequest(Generic[SessionT]):
+class BaseSessionRequest[SessionT: AnsweringSession]:
     """A request from a session's client."""
 
     __slots__ = ("body", "deadline_s", "request_id", "session")

@@ -1,7 +1,7 @@
 """The client's calls about the ledger of a realm."""
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import quote
 
 from dep2p.base.arguments import checks_arguments
@@ -24,10 +24,8 @@ from dep2p.control.replies import InviteReply
 from dep2p.errors import PeerNotFoundError
 from dep2p.protocols.realm.ledger.terms import InviteTerms, MemberTerms
 from dep2p.types import PeerId, parse_peer_id
-
-if TYPE_CHECKING:
-    from dep2p.identity import Identity
-    from dep2p.protocols.realm.ledger.proposal import AuthorityProposal
+lazy from dep2p.identity import Identity
+lazy from dep2p.protocols.realm.ledger.proposal import AuthorityProposal
 
 _DISK_TIMEOUT_S: Final = 120.0
 
@@ -107,8 +105,6 @@ class ClientGovernance:
         self, keys: Sequence[str], *, threshold: int = 1, certificate_life_s: float | None = None
     ) -> "AuthorityProposal":
         """Draft the next authority; nothing changes until `replace_authority`."""
-        from dep2p.protocols.realm.ledger.proposal import AuthorityProposal
-
         call = ProposeAuthority(keys=tuple(keys), threshold=threshold, certificate_life_s=certificate_life_s)
         reply = await self._transport.ask("POST", f"{await self._realm_path()}/proposals", ProposalReply, call)
         return AuthorityProposal.parse(reply.proposal)

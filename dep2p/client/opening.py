@@ -6,6 +6,7 @@ from dep2p.base.mistake_warnings import warn_once
 from dep2p.client.reconnection.outages import ReconnectBounds
 from dep2p.client.transport import MakeLink, Transport, link_of_this_loop
 from dep2p.config.target import DaemonTarget, TargetArguments, find_daemon
+lazy from dep2p.client.tls import TlsTrust
 
 
 def transport_to(given: TargetArguments, bounds: ReconnectBounds | None = None) -> Transport:
@@ -34,8 +35,6 @@ def transport_for(
     """Return the transport to a daemon that is known. Raises ConfigError."""
     trust = None
     if target.is_tls:
-        from dep2p.client.tls import TlsTrust  # with OpenSSL
-
         trust = TlsTrust(target.fingerprint, target.ca_file)
     socket = target.socket if target.member is None else target.member.socket
     transport = Transport(socket, target.tcp or None, target.token or None, trust, bounds, make_link, target.member)

@@ -6,6 +6,8 @@ import re
 from collections.abc import Generator, Mapping
 from pathlib import Path
 from typing import Annotated, Final
+lazy import hashlib
+lazy import ssl
 
 import msgspec
 from msgspec import Struct
@@ -19,6 +21,7 @@ from dep2p.base.system.permissions import is_open_to_everyone
 from dep2p.base.system.process import IS_WINDOWS
 from dep2p.config.validation import split_address
 from dep2p.errors import ConfigError
+lazy from dep2p.base.files.private_file import replace_private_file
 
 DEFAULT: Final = "default"
 """The name that stands for the daemon of the default data directory; no context can have it."""
@@ -97,9 +100,6 @@ def fingerprint_of(text: str, where: str) -> str:
 def certificate_fingerprint(cert_file: Path) -> str:
     """SHA-256 of the first certificate in a PEM file, in hex. Raises :class:`ConfigError`."""
     start, end = "-----BEGIN CERTIFICATE-----", "-----END CERTIFICATE-----"
-    import hashlib  # both load OpenSSL, which most commands do not need
-    import ssl
-
     try:
         text = read_text(cert_file)
         certificate = text[text.index(start) : text.index(end) + len(end)]
@@ -257,8 +257,6 @@ class ContextsFile:
 
     @contextlib.contextmanager
     def _changed(self) -> Generator[_Stored]:
-        from dep2p.base.files.private_file import replace_private_file  # most commands only read
-
         try:
             self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
             with locked_directory(self.path.parent):

@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
-from dep2p.base.encoding.structs import FieldError, S, convert_fields
+from dep2p.base.encoding.structs import FieldError, convert_fields
 from dep2p.base.limits import HANDLER_CONCURRENCY
 from dep2p.control.encoding import decode_payload
 from dep2p.topic_types import OnNoPeers, WaitFor
@@ -371,7 +371,7 @@ def _decoded(data: str, encoding: Encoding) -> bytes:
         raise FieldError(f"the field 'data': {error}", "data") from None
 
 
-def parse_call(fields: Mapping[str, object], kind: type[S], label: str) -> S:
+def parse_call[S: Struct](fields: Mapping[str, object], kind: type[S], label: str) -> S:
     """A call from its JSON fields; null stands for a field that is not there. ``label`` begins a refusal's sentence.
 
     Raises :class:`FieldError` with a sentence about the field.

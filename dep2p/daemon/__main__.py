@@ -4,19 +4,21 @@ import os
 import sys
 from typing import Final
 
-from dep2p.base.concurrency.imports import raise_gc_threshold
+from dep2p.base.concurrency.imports import import_at_once, raise_gc_threshold
 from dep2p.base.files.standard_streams import fill_standard_streams
 from dep2p.base.system.process import obey_stop_signals_as_init
 from dep2p.config.daemon_options import OPTIONS, parse_daemon_options
 from dep2p.config.loader import load_config
 from dep2p.errors import ConfigError
 from dep2p.errors.codes import ERRORS, EXIT_OK, EXIT_USAGE
+lazy from dep2p.daemon.process import run_daemon
 
 _USAGE: Final = f"usage: python -m dep2p.daemon [OPTION]...\noptions (see `dep2p help daemon`): {' '.join(OPTIONS)}"
 
 
 def main(arguments: list[str] | None = None) -> int:
     """Run the daemon; returns its exit code."""
+    import_at_once()
     obey_stop_signals_as_init()
     raise_gc_threshold()
     fill_standard_streams()
@@ -38,8 +40,6 @@ def main(arguments: list[str] | None = None) -> int:
         print(f"error: {info.title}\n  cause: {error}\n  try:   {info.what_to_try}", file=sys.stderr)
         print(f"  code:  {info.code} (dep2p errors show {info.code})", file=sys.stderr)
         return info.exit_code
-
-    from dep2p.daemon.process import run_daemon
 
     return run_daemon(config)
 

@@ -35,6 +35,12 @@ from dep2p.identity import Identity
 from dep2p.node.wiring.host_factory import optional_path
 from dep2p.node.wiring.validation import split_addr
 from dep2p.storage.factory import open_url
+lazy from dep2p.daemon.mqtt.bridge_settings import bridges_of
+lazy from dep2p.daemon.mqtt.logins import MqttLogins
+lazy from dep2p.host.addresses import announceable
+lazy from dep2p.host.discovery.sources import discovery_sources
+lazy from dep2p.host.transports.tcp import listenable
+lazy from dep2p.host.transports.web import WebLayers, WebOptions
 
 _Ports = dict[str, tuple[str, int]]
 """Host and port of each TCP listener, by its setting."""
@@ -113,11 +119,6 @@ def _require_writable(setting: str, file: Path) -> None:
 
 async def _check_host(config: Config) -> _Ports:
     import_libp2p()
-    from dep2p.host.addresses import announceable
-    from dep2p.host.discovery.sources import discovery_sources
-    from dep2p.host.transports.tcp import listenable
-    from dep2p.host.transports.web import WebLayers, WebOptions
-
     node, ports = config.node, _Ports()
     discovery_sources(bootstrap=node.bootstrap, rendezvous=node.rendezvous)
     for text in node.bootstrap:
@@ -142,9 +143,6 @@ def _check_listeners(config: Config) -> _Ports:
     if certificate := nsq_certificate(config.nsq, data_dir):
         certificate.check(config.nsq.tls_client_ca_file)
     if config.mqtt.addresses:
-        from dep2p.daemon.mqtt.bridge_settings import bridges_of
-        from dep2p.daemon.mqtt.logins import MqttLogins
-
         bridges_of(config.mqtt)
         for key, each in mqtt_certificates(config.mqtt, data_dir).items():
             each.check(listeners_of(config.mqtt)[key].tls_client_ca_file)

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 from msgspec import Struct
+lazy from cryptography import x509
 
 from dep2p.base.files.bounded_files import read_bytes
 
@@ -17,8 +18,6 @@ class CertificateDates(Struct, frozen=True):
 
 def read_certificate_dates(file: Path) -> CertificateDates | None:
     """Return the dates of the first certificate in a PEM file; None for a form that only OpenSSL reads."""
-    from cryptography import x509
-
     try:
         found = x509.load_pem_x509_certificate(read_bytes(file))
         return CertificateDates(file, found.not_valid_before_utc.timestamp(), found.not_valid_after_utc.timestamp())

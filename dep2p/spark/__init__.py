@@ -1,12 +1,14 @@
 """Queues and captured topics as a source and a sink of Apache Spark. See docs/howto/spark.md."""
 
 from importlib.util import find_spec
-from typing import TYPE_CHECKING
+
+lazy from pyspark.sql import DataFrame, SparkSession
 
 from dep2p.errors import ConfigError
-
-if TYPE_CHECKING:
-    from pyspark.sql import DataFrame, SparkSession
+lazy from dep2p.spark.data_source import QueueDataSource
+lazy from dep2p.spark.late_rows import log_late_rows
+lazy from dep2p.spark.options import BatchReadOptions, parse_options
+lazy from dep2p.spark.planning import batch_tasks
 
 __all__ = ["read", "register"]
 
@@ -16,9 +18,6 @@ def register(spark: "SparkSession") -> None:
     if tuple(map(int, spark.version.split(".")[:2])) < (4, 3):
         raise ConfigError(f'format("dep2p") needs Spark 4.3, and this is Spark {spark.version}: upgrade it')
     _require_arrow()
-    from dep2p.spark.data_source import QueueDataSource
-    from dep2p.spark.late_rows import log_late_rows
-
     spark.dataSource.register(QueueDataSource)
     log_late_rows(spark)
 
@@ -30,8 +29,6 @@ def read(spark: "SparkSession", **options: object) -> "DataFrame":
     """
     _require_arrow()
     from dep2p.spark.batches import schema_of, task_batches
-    from dep2p.spark.options import BatchReadOptions, parse_options
-    from dep2p.spark.planning import batch_tasks
 
     chosen = parse_options(BatchReadOptions, options)
     slices = batch_tasks(chosen)

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Mapping
 from functools import cached_property, partial
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 
 import msgspec
 from msgspec import Struct
@@ -19,8 +19,6 @@ from dep2p.spark.copies import CaptureCopy, CaptureProgress
 from dep2p.spark.copy_choice import choose_copy, is_elsewhere
 from dep2p.spark.options import EARLIEST, LATEST, StreamReadOptions
 from dep2p.spark.planning import LogSlice, ReadPlanner
-
-T = TypeVar("T")
 
 _PATIENCE_MS: Final = 10_000
 """How long a stream waits for another member's copy before it looks for a third."""
@@ -95,7 +93,7 @@ class QueueStream:
         self._peer, self._described = peer, None
         return True
 
-    def _at_a_live_copy(self, offset: _StreamOffset, plan: Callable[[CaptureCopy], T]) -> T:
+    def _at_a_live_copy[T](self, offset: _StreamOffset, plan: Callable[[CaptureCopy], T]) -> T:
         """Plan in the present copy, or in another if that has gone."""
         if not self._may_choose:
             return plan(self._copy())

@@ -10,7 +10,7 @@ import logging
 import threading
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final, NoReturn, TypeVar
+from typing import Final, NoReturn
 
 import outcome
 import trio
@@ -29,7 +29,6 @@ READ_DEADLINE_S: Final = 60.0
 _PAUSE_S: Final = 2.0
 """A gap this long between two polls means that the whole process was paused. The store then gets as long to answer."""
 
-T = TypeVar("T")
 OnOverdue = Callable[[str], None]
 """Called with the cause, again and again, while a call is past its deadline. It fails the callers that wait."""
 
@@ -53,7 +52,7 @@ class StoreCalls:
         """Whether a call is in progress."""
         return bool(self._limiter.borrowed_tokens) or self._in_store.locked()
 
-    async def read(self, function: Callable[[], T]) -> T:
+    async def read[T](self, function: Callable[[], T]) -> T:
         """Call a function that changes nothing. Raises what it raises, and StoreError at the deadline."""
         has_begun = False
 
@@ -70,7 +69,7 @@ class StoreCalls:
         await trio.lowlevel.checkpoint_if_cancelled()
         return await self._in_thread(begin, poll, shield=False)
 
-    async def open(self, function: Callable[[], T]) -> T:
+    async def open[T](self, function: Callable[[], T]) -> T:
         """Call a function that starts a store. It may convert a large file or wait for a lease, so only the driver's
         timeouts and a cancellation end the wait."""
 
@@ -86,7 +85,7 @@ class StoreCalls:
             await trio.lowlevel.checkpoint_if_cancelled()
             raise
 
-    async def complete(self, function: Callable[[], T], on_overdue: OnOverdue) -> T:
+    async def complete[T](self, function: Callable[[], T], on_overdue: OnOverdue) -> T:
         """Call a function whose outcome is needed, also past the deadline or after a cancellation.
 
         Raises what it raises, and StoreUnknownError when the node stops while the store is silent.
@@ -107,7 +106,7 @@ class StoreCalls:
             self._limiter.release_on_behalf_of(self)
         self.health.note_answer()
 
-    async def read_in_steps(self, function: Callable[[Callable[[], None]], T]) -> T:
+    async def read_in_steps[T](self, function: Callable[[Callable[[], None]], T]) -> T:
         """Call a long function in a thread. It gets a function to call between its steps, during which commits go on.
 
         That one raises when the caller is cancelled, and StoreError when the store is closed.
@@ -164,7 +163,7 @@ class StoreCalls:
         with contextlib.suppress(StoreError), self._in_store:
             close()
 
-    async def _in_thread(self, function: Callable[[], T], poll: Callable[[], None], *, shield: bool) -> T:
+    async def _in_thread[T](self, function: Callable[[], T], poll: Callable[[], None], *, shield: bool) -> T:
         self._require_present()
 
         async def run() -> T:
@@ -176,7 +175,7 @@ class StoreCalls:
         self.health.note_answer()
         return result
 
-    def _timed(self, function: Callable[[], T]) -> T:
+    def _timed[T](self, function: Callable[[], T]) -> T:
         with self._in_store:
             self.health.begin_call()
             try:

@@ -8,7 +8,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final, Protocol, Self, TypeVar
+from typing import Final, Protocol, Self
 
 import trio
 
@@ -22,8 +22,6 @@ logger: logging.Logger = logging.getLogger("dep2p.storage")
 
 BACKOFF: Final = Backoff(first_s=0.1, max_s=5.0)
 _SLOW_BUCKETS_S: Final = (0.001, 0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)
-
-T = TypeVar("T")
 
 
 class Batch(Protocol):
@@ -42,28 +40,24 @@ class Batch(Protocol):
         ...
 
 
-B = TypeVar("B", bound=Batch)
-B_contra = TypeVar("B_contra", bound=Batch, contravariant=True)
-
-
-class BatchStore(Protocol[B_contra]):
+class BatchStore[B: Batch](Protocol):
     """Takes batches. Every method blocks and is called in one thread at a time."""
 
     @property
     def location(self) -> str: ...
 
-    def commit(self, batch: B_contra, /) -> None:
+    def commit(self, batch: B, /) -> None:
         """Write all of it, durable on return, or nothing. Raises StoreError."""
         ...
 
-    def check(self, batch: B_contra, /) -> None:
+    def check(self, batch: B, /) -> None:
         """Raise what `commit` of the batch would raise; write nothing."""
         ...
 
     def close(self) -> None: ...
 
 
-class BatchOwner(Protocol[B]):
+class BatchOwner[B: Batch](Protocol):
     """The owner of changes to write, such as `QueueRegistry`. Every method is called on the trio thread."""
 
     @property
@@ -316,15 +310,15 @@ class GroupCommit[B: Batch]:
             self.kick()
             await done.wait()
 
-    async def read(self, function: Callable[[], T]) -> T:
+    async def read[T](self, function: Callable[[], T]) -> T:
         """Call a function in a thread, between two commits. Raises what it raises, and StoreError at the deadline."""
         return await self.calls.read(function)
 
-    async def open(self, function: Callable[[], T]) -> T:
+    async def open[T](self, function: Callable[[], T]) -> T:
         """As `read`, for the start of the store: see `StoreCalls.open`."""
         return await self.calls.open(function)
 
-    async def read_in_steps(self, function: Callable[[Callable[[], None]], T]) -> T:
+    async def read_in_steps[T](self, function: Callable[[Callable[[], None]], T]) -> T:
         """See `StoreCalls.read_in_steps`."""
         return await self.calls.read_in_steps(function)
 

@@ -1,7 +1,6 @@
 """Group commit over a queue store, which also has deferrable work, and may be in memory."""
 
 from collections.abc import Callable
-from typing import TypeVar
 
 import trio
 
@@ -10,8 +9,6 @@ from dep2p.protocols.queues.records import StoreBatch
 from dep2p.storage.group_commit import BACKOFF, BatchOwner, GroupCommit
 from dep2p.storage.queue_store import QueueStore
 from dep2p.storage.server_check import ServerStore
-
-T = TypeVar("T")
 
 
 class QueueCommit(GroupCommit[StoreBatch]):
@@ -70,11 +67,11 @@ class QueueCommit(GroupCommit[StoreBatch]):
             self._before()
             await trio.lowlevel.cancel_shielded_checkpoint()
 
-    async def read(self, function: Callable[[], T]) -> T:
+    async def read[T](self, function: Callable[[], T]) -> T:
         """See `GroupCommit.read`."""
         return await (super().read(function) if self._queue_store.is_durable else _inline(function))
 
-    async def open(self, function: Callable[[], T]) -> T:
+    async def open[T](self, function: Callable[[], T]) -> T:
         """See `GroupCommit.open`."""
         return await (super().open(function) if self._queue_store.is_durable else _inline(function))
 

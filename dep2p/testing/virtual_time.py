@@ -6,7 +6,7 @@ import time as system
 from collections.abc import Awaitable, Callable, Generator
 from contextvars import ContextVar
 from random import Random
-from typing import Final, TypeVarTuple
+from typing import Final
 from unittest.mock import patch
 
 import trio
@@ -16,7 +16,6 @@ from dep2p.base.seams import entropy, threads, time
 from dep2p.testing.memory import MemoryConnection
 from dep2p.testing.task_order import seeded_task_order
 
-Arguments = TypeVarTuple("Arguments")
 _START_S: Final = 1_800_000_000.0
 _WORK_S: Final = 0.002
 machine: Final[ContextVar[int | None]] = ContextVar("machine", default=None)

@@ -8,10 +8,9 @@ that has gone in the one before it.
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from dep2p.traces.places import Place
+lazy from dep2p.traces.places import Place
 
 _PIECE: Final = re.compile(r"(.+-\d{1,20}-\d{1,10})\.(\d{1,20})\.ndjson\.zst", re.DOTALL)
 

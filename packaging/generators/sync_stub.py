@@ -5,7 +5,6 @@ blocking form, and so is an alias that names one or an awaitable. Everything els
 """
 
 import ast
-import builtins
 import copy
 import inspect
 import textwrap
@@ -53,16 +52,15 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 @cache
 def _statements(module: str) -> dict[str, ast.stmt]:
-    """Return the statement that binds each global name of a module, also under ``if TYPE_CHECKING``."""
+    """Return the statement that binds each global name of a module."""
     found: dict[str, ast.stmt] = {}
-    for outer in ast.parse(inspect.getsource(import_module(module))).body:
-        for each in outer.body if isinstance(outer, ast.If) else [outer]:
-            if isinstance(each, ast.ImportFrom):
-                found |= {alias.asname or alias.name: each for alias in each.names}
-            elif isinstance(each, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
-                found.setdefault(each.name, each)
-            elif isinstance(each, ast.Assign | ast.AnnAssign):
-                found.setdefault(ast.unparse(each.targets[0] if isinstance(each, ast.Assign) else each.target), each)
+    for each in ast.parse(inspect.getsource(import_module(module))).body:
+        if isinstance(each, ast.ImportFrom):
+            found |= {alias.asname or alias.name: each for alias in each.names}
+        elif isinstance(each, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
+            found.setdefault(each.name, each)
+        elif isinstance(each, ast.Assign | ast.AnnAssign):
+            found.setdefault(ast.unparse(each.targets[0] if isinstance(each, ast.Assign) else each.target), each)
     return found
 
 
@@ -118,19 +116,21 @@ class _Stub:
         if isinstance(definition, ast.ClassDef) and (is_base or _differs(place)):
             self._definitions[name] = self._class(module, name, definition)
         elif isinstance(definition, ast.Assign | ast.AnnAssign) and _differs(place):
-            self._definitions[name] = f"{name} = {self._alias(module, name, definition)}"
+            assert definition.value is not None
+            self._definitions[name] = f"{name} = {self.type_text(module, definition.value)}"
         else:
             self._imports.setdefault(module, []).append(name if name == place[1] else f"{place[1]} as {name}")
         return name
 
-    def _alias(self, module: str, name: str, definition: ast.Assign | ast.AnnAssign) -> str:
-        value = definition.value
-        assert value is not None
-        if not isinstance(value, ast.Call):
-            return self.type_text(module, value)
-        parts = [f'"{name}"', *(self.type_text(module, each) for each in value.args[1:])]  # a TypeVar
-        parts += [f"{each.arg}={self.type_text(module, each.value)}" for each in value.keywords]
-        return f"{self.name_of(('typing', 'TypeVar'))}({', '.join(parts)})"
+    def _type_parameters(self, module: str, node: ast.ClassDef | Function) -> str:
+        """Return the brackets after the name of a generic class or method."""
+        texts: list[str] = []
+        for each in node.type_params:
+            assert isinstance(each, ast.TypeVar)
+            bound = f": {self.type_text(module, each.bound)}" if each.bound else ""
+            default = f" = {self.type_text(module, each.default_value)}" if each.default_value else ""
+            texts.append(f"{each.name}{bound}{default}")
+        return f"[{', '.join(texts)}]" if texts else ""
 
     def type_text(self, module: str, node: ast.expr) -> str:
         """Return the blocking form of a type that is written in ``module``."""
@@ -139,7 +139,7 @@ class _Stub:
                 return self.type_text(module, ast.parse(text, mode="eval").body)
             case ast.Constant():
                 return ast.unparse(node)
-            case ast.Name(id=name) if hasattr(builtins, name) and name not in _statements(module):
+            case ast.Name(id=name) if name not in _statements(module):  # a builtin or a type parameter
                 return name
             case ast.Name(id=name):
                 place = _home(module, name)
@@ -177,7 +177,8 @@ class _Stub:
         if node.name == "Client":
             members.append(_OWN_MEMBERS)
         body = textwrap.indent("\n".join(members) or "...", "    ")
-        return f"class {name}({bases}):\n{body}" if bases else f"class {name}:\n{body}"
+        head = f"class {name}{self._type_parameters(module, node)}"
+        return f"{head}({bases}):\n{body}" if bases else f"{head}:\n{body}"
 
     def _method(self, module: str, node: Function) -> str:
         assert node.returns is not None
@@ -194,7 +195,8 @@ class _Stub:
             inner = node.returns.slice
             value = self.type_text(module, inner.elts[0] if isinstance(inner, ast.Tuple) else inner)
             result = f"{self.name_of(_BLOCKING_TYPES['AbstractAsyncContextManager'])}[{value}]"
-        return f"{kept}def {_SPECIAL_METHODS.get(node.name, node.name)}({parameters}) -> {result}: ..."
+        name = _SPECIAL_METHODS.get(node.name, node.name)
+        return f"{kept}def {name}{self._type_parameters(module, node)}({parameters}) -> {result}: ..."
 
     def _parameters(self, module: str, given: ast.arguments) -> str:
         parameters = copy.deepcopy(given)

@@ -9,14 +9,12 @@ no state, and both sets may change meanwhile. Each member asks for itself.
 from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import islice, pairwise
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
 from dep2p.errors import ProtocolError
-
-if TYPE_CHECKING:
-    from dep2p.protocols.capture.key_set import KeySet
+lazy from dep2p.protocols.capture.key_set import KeySet
 
 RANGES_MAX: Final = 32
 _PARTS: Final = 8

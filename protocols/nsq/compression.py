@@ -6,6 +6,8 @@ A decoder gives at most `PIECE_BYTES` at a time, however far its input expands.
 import zlib
 from typing import Final, Protocol
 
+lazy import cramjam
+
 from dep2p.protocols.nsq.errors import NsqError
 
 PIECE_BYTES: Final = 65_536
@@ -68,8 +70,6 @@ class SnappyCompression:
 
     def compress(self, data: bytes) -> bytes:
         """See `StreamCompression`."""
-        import cramjam
-
         framed = bytes(cramjam.snappy.compress(data))
         if self._has_started:
             return framed.removeprefix(_SNAPPY_START)
@@ -82,8 +82,6 @@ class SnappyCompression:
 
     def read(self) -> bytes:
         """See `StreamCompression`."""
-        import cramjam
-
         waiting = self._waiting
         while len(waiting) >= _CHUNK_HEAD_BYTES:
             size = int.from_bytes(waiting[1:_CHUNK_HEAD_BYTES], "little")

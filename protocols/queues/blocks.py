@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import IntEnum
 from functools import cached_property
 from itertools import accumulate
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import zstandard
 from msgspec import DecodeError, msgpack
@@ -24,8 +24,6 @@ from dep2p.errors import ProtocolError
 from dep2p.protocols.queues.attributes import CAPTURED_HEADER, ENVELOPE_FRONT, HEADERS_FIRST
 from dep2p.protocols.queues.message import FIXED_BYTES, TIMES_BYTES
 from dep2p.protocols.queues.records import MessageRow
-
-T = TypeVar("T")
 
 BLOCK_ITEMS: Final = 4_096
 BLOCK_MARK: Final = b"d2pB\x01"
@@ -170,7 +168,7 @@ class MessageBlock:
         for part, (_, _, total) in enumerate(self._entries[: last + 1]):
             _require(zlib.crc32(memoryview(self.data)[self._starts[part] : self._starts[part + 1]]) == total)
 
-    def _part(self, part: BlockPart, decode: Callable[[bytes], T]) -> T:
+    def _part[T](self, part: BlockPart, decode: Callable[[bytes], T]) -> T:
         try:
             return decode(
                 _restored(self.data[self._starts[part] : self.end_of(part)], _METHODS[self._entries[part][0]])

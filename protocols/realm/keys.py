@@ -12,6 +12,7 @@ from typing import Final, Literal
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from msgspec import Struct
+lazy from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 
 from dep2p.types import RealmId
 
@@ -90,8 +91,6 @@ def stretch_passphrase(passphrase: str, name: str) -> bytes:
     """
     salt = _PASSPHRASE_SALT + b"\x00" + unicodedata.normalize("NFKC", name).encode("utf-8")
     secret = unicodedata.normalize("NFKC", passphrase).encode("utf-8")
-    from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
-
     return Scrypt(salt=salt, length=PSK_BYTES, n=SCRYPT_N, r=SCRYPT_R, p=SCRYPT_P).derive(secret)
 
 

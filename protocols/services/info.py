@@ -14,6 +14,7 @@ from dep2p.protocols.realm.statement import (
     SERVICES_MAX,
     VERSION_BYTES_MAX,
 )
+lazy from dep2p.protocols.timing.percentile import percentile
 
 INFO_NAME: Final = "$dep2p/services"
 """The request by which members ask for it."""
@@ -100,6 +101,4 @@ class ServiceTimes:
     @property
     def p99_ms(self) -> float:
         """The time within which 99 of 100 of the last answers were ready."""
-        from dep2p.protocols.timing.percentile import percentile
-
         return 1000 * percentile(sorted(self._times_s), 0.99) if self._times_s else 0.0

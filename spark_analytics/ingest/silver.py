@@ -12,6 +12,7 @@ from typing import Final
 
 import msgspec
 import pyarrow as pa
+lazy from deltalake import DeltaTable
 
 from dep2p.spark_analytics.ingest.decode import Layout
 from dep2p.traces.delta_places import delta_options, error_text, why_misread
@@ -139,7 +140,6 @@ def _paths_in(place: str) -> Iterable[Path]:
 
 def delta_files(place: str) -> list[str]:
     """List the files of a Delta table's present snapshot. Raises ``OSError``."""
-    from deltalake import DeltaTable
     from deltalake.exceptions import DeltaError
 
     if place.startswith("s3") and (why := why_misread(open_place(place))):

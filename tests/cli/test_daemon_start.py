@@ -44,7 +44,7 @@ def test_both_read_the_same_configuration(line: str, monkeypatch: pytest.MonkeyP
 
 def test_the_module_takes_the_options_of_the_command(monkeypatch: pytest.MonkeyPatch) -> None:
     started: list[Config] = []
-    monkeypatch.setattr(process, "run_daemon", started.append)
+    monkeypatch.setattr(module, "run_daemon", started.append)
     monkeypatch.setattr(module, "raise_gc_threshold", lambda: None)
     words = f"--data-dir a --listen={TCP}1 --advertise {TCP}2 --mdns --log-level debug".split()
     module.main(words)

@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from dep2p.cli.framework import names, resolve
+from dep2p.cli.framework import names
 from dep2p.client.link.blocking_shell import run_blocking
 from dep2p.errors import AccessDeniedError
 from tests.cli.conftest import ANN, BOB, OWN
@@ -15,8 +15,8 @@ def test_only_a_certified_name_of_one_member_stands_alone(monkeypatch):
     async def chosen(_client):
         return [("ignored", OWN), ("desk", BOB)]
 
-    monkeypatch.setattr(resolve, "member_names", certified)
-    monkeypatch.setattr(resolve, "chosen_names", chosen)
+    monkeypatch.setattr(names, "member_names", certified)
+    monkeypatch.setattr(names, "chosen_names", chosen)
     labels = run_blocking(names.member_labels(None))
     assert [labels[each] for each in (OWN, ANN, BOB)] == ["desk", "twin (12D3KooW…RMuD)", "desk (12D3KooW…NaM8)"]
 

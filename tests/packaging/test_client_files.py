@@ -9,8 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from dep2p.base.loading.public_modules import PUBLIC_MODULES
-
 ROOT = Path(__file__).resolve().parents[2]
 SYSTEM_MODULES = set("asyncio errno fcntl grp mmap os pwd resource select signal socket sys termios time".split())
 _spec = importlib.util.spec_from_file_location("source_tree", ROOT / "packaging/source_tree.py")
@@ -22,23 +20,31 @@ def modules(files):
     return {source_tree.module_name(name): path for name, path in files.items() if name.endswith(".py")}
 
 
+def statements_of(path):
+    return ast.parse(path.read_bytes()).body
+
+
+def loaded_by(path):
+    return source_tree.imports(each for each in statements_of(path) if not getattr(each, "is_lazy", False))
+
+
 def test_no_module_of_the_client_loads_one_that_its_wheel_lacks():
     client = modules(source_tree.client_files())
     left_out = modules(source_tree.package_files()).keys() - client.keys()
     assert "dep2p.client.client" in client and {"dep2p.node", "dep2p.storage", "dep2p.host"} <= left_out
     for name, path in client.items():
-        lacking = left_out & set(source_tree.imports(ast.parse(path.read_bytes()).body))
+        lacking = left_out & set(loaded_by(path))
         assert not lacking, name
 
 
 def test_the_public_names_of_the_client_load_only_libraries_that_it_declares():
     client = modules(source_tree.client_files())
-    waiting = [name for package in ("dep2p", "dep2p.client") for name in PUBLIC_MODULES[package]]
+    waiting = [*source_tree.imports(each for name in ("dep2p", "dep2p.client") for each in statements_of(client[name]))]
     loaded = set()
     while waiting:
         name = waiting.pop()
         if name not in loaded and name in client:
-            waiting += source_tree.imports(ast.parse(client[name].read_bytes()).body)
+            waiting += loaded_by(client[name])
         loaded.add(name)
     libraries = {name.partition(".")[0] for name in loaded} - sys.stdlib_module_names - {"dep2p"}
     project, distributions = source_tree.client_project(), {"nacl": "pynacl"}

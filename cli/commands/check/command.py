@@ -4,19 +4,22 @@ Output and exit codes are those of the Monitoring Plugins' development guideline
 """
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated, Final, get_args
+from typing import Annotated, Final, get_args
 
 import typer
+lazy import anyio
+lazy from msgspec.structs import asdict
 
 from dep2p.cli.commands.top.command import view_with_rates
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.quantities import time_option
 from dep2p.errors import Dep2pError
 from dep2p.errors.outside_text import one_line
-
-if TYPE_CHECKING:
-    from dep2p.client import Client, MonitorView
-    from dep2p.control.monitor import Attention, HealthRow
+lazy from dep2p.cli.commands.check.members import named_findings, read_health
+lazy from dep2p.client import Client, DaemonUnreachableError, MonitorQuery, MonitorView
+lazy from dep2p.config.values import nearest
+lazy from dep2p.control.monitor import Attention, AttentionKind, HealthRow
+lazy from dep2p.errors import ConfigError
 
 _STATES: Final = ("OK", "WARNING", "CRITICAL", "UNKNOWN")
 _OK, _WARNING, _CRITICAL, _UNKNOWN = range(4)
@@ -38,15 +41,6 @@ def check(
     ] = None,
 ) -> int:
     """Report whether the node needs attention. Exit status: 0 ok, 1 warning, 2 critical, 3 unknown."""
-    import anyio
-    from msgspec.structs import asdict
-
-    from dep2p.cli.commands.check.members import named_findings, read_health
-    from dep2p.client import DaemonUnreachableError, MonitorQuery
-    from dep2p.config.values import nearest
-    from dep2p.control.monitor import AttentionKind
-    from dep2p.errors import ConfigError
-
     members: list[HealthRow] = []
 
     async def ask(client: "Client") -> "MonitorView | None":

@@ -4,12 +4,16 @@ import os
 import sys
 from pathlib import Path
 from typing import Annotated
+lazy import threading
+lazy import webbrowser
+lazy from zipfile import ZipFile
 
 import typer
 
 from dep2p.base.system.process import has_screen
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
+lazy from dep2p.cli.commands.docs.server import site_server
 
 
 def docs(
@@ -20,12 +24,6 @@ def docs(
     no_open: Annotated[bool, typer.Option("--no-open", description="Only print the address.")] = False,
 ) -> None:
     """Read and search the tutorial, the how-tos and the reference in a browser. Press Ctrl-C to stop."""
-    import threading
-    import webbrowser
-    from zipfile import ZipFile
-
-    from dep2p.cli.commands.docs.server import site_server
-
     archive = Path(__file__).with_name("site.zip")
     if not archive.exists():
         raise CliError(

@@ -9,6 +9,7 @@ from dep2p.cli.commands.doctor.checks import LOCAL_CHECKS, Check, CheckResult, d
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import describe
 from dep2p.errors.codes import EXIT_FAILED, EXIT_OK
+lazy from dep2p.cli.commands.doctor.members import matrix_text, realm_findings, survey_realm
 
 _STYLES: Final = {"ok": "green", "warn": "yellow", "fail": "red"}
 
@@ -25,8 +26,6 @@ def doctor(
         findings = [finding for check in (*LOCAL_CHECKS, daemon_checks) for finding in _carefully(check, run)]
         findings = list(dict.fromkeys(findings))  # this command and the daemon both check the store's server
     else:
-        from dep2p.cli.commands.doctor.members import matrix_text, realm_findings, survey_realm
-
         survey = run.with_client(lambda client: survey_realm(client, realm))
         findings, more["paths"] = list(realm_findings(survey)), survey.paths()
         if not run.json:

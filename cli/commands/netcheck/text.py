@@ -3,24 +3,24 @@
 import textwrap
 from collections.abc import Sequence
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy from msgspec.structs import replace
 
 from dep2p.cli.framework.ids_in_text import name_or_end, with_names
 from dep2p.cli.framework.names import member_label
 from dep2p.cli.framework.render import address, byte_count, duration, short_peer, table
 from dep2p.errors.outside_text import one_line, printable
-
-if TYPE_CHECKING:
-    from dep2p.protocols.netcheck.report import (
-        ClockReading,
-        MemberPath,
-        MemberWords,
-        NetworkAdvice,
-        NetworkReport,
-        NetworkSummary,
-        RealmPaths,
-        RelayServing,
-    )
+lazy from dep2p.protocols.netcheck.report import (
+    ClockReading,
+    MemberPath,
+    MemberWords,
+    NetworkAdvice,
+    NetworkReport,
+    NetworkSummary,
+    RealmPaths,
+    RelayServing,
+)
 
 _WIDTH: Final = 80
 _INDENT: Final = " " * 10
@@ -220,8 +220,6 @@ def _links(words: "MemberWords") -> str:
 
 def named_advice(report: "NetworkReport") -> "list[NetworkAdvice]":
     """Return the report's advice with members' names in place of their ids."""
-    from msgspec.structs import replace
-
     peers = [member.peer for realm in report.realms for member in realm.members]
     return [
         replace(each, text=with_names(each.text, peers), todo=with_names(each.todo, peers)) for each in report.advice

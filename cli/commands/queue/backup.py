@@ -1,7 +1,7 @@
 """``dep2p queue backup`` and ``restore``: the embedded store as one file."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -11,10 +11,10 @@ from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.render import byte_count
 from dep2p.errors.outside_text import printable
-
-if TYPE_CHECKING:
-    from dep2p.client import Client
-    from dep2p.control.queues import BackupSummary
+lazy from dep2p.client import Client
+lazy from dep2p.control.queues import BackupSummary
+lazy from dep2p.errors import Dep2pError
+lazy from dep2p.storage.sqlite import backup as backups
 
 
 def backup(
@@ -22,7 +22,6 @@ def backup(
     file: Annotated[Path, typer.Argument(description="The file to write; it must not exist yet.", metavar="FILE")],
 ) -> None:
     """Back up all of the daemon's queues to a file while they are in use, and verify the backup."""
-    from dep2p.errors import Dep2pError
 
     async def body(client: "Client") -> "BackupSummary":
         try:
@@ -42,8 +41,6 @@ def restore(
     yes: YesOption = False,
 ) -> None:
     """Verify a backup and restore its queues into this data directory. The daemon must be stopped."""
-    from dep2p.storage.sqlite import backup as backups
-
     try:
         if check:
             _report(run, "checked", file, backups.check_backup(file))

@@ -1,7 +1,7 @@
 """``dep2p queue durable``: the positions that durable subscriptions have saved in a capturing queue."""
 
 import time
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -15,9 +15,7 @@ from dep2p.control.errors import code_of
 from dep2p.errors import AccessDeniedError, Dep2pError
 from dep2p.errors.outside_text import printable
 from dep2p.errors.refused_argument import is_refused_argument
-
-if TYPE_CHECKING:
-    from dep2p.client import Client, DurableInfo, SetAsideInfo
+lazy from dep2p.client import Client, DurableInfo, SetAsideInfo
 
 _COUNTED_MAX: Final = 1_000
 """The most messages that the question before a drop counts."""

@@ -7,9 +7,12 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Generator, Iterator
 from itertools import chain, islice
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Annotated, BinaryIO, Final, TypeAlias
+from typing import IO, Annotated, BinaryIO, Final, TypeAlias
+lazy from json import dumps
+lazy from tempfile import TemporaryFile
 
 import typer
+lazy from msgspec import json
 
 from dep2p.base.files.bounded_files import NotTextError, read_lines
 from dep2p.base.files.presence import exists
@@ -20,11 +23,11 @@ from dep2p.cli.framework.payloads import PAYLOAD_BYTES_MAX
 from dep2p.cli.framework.progress import Progress
 from dep2p.cli.framework.render import text_of
 from dep2p.errors.outside_text import printable, printable_json
-
-if TYPE_CHECKING:
-    from dep2p.client import Client, ClientQueues
-    from dep2p.protocols.queues.admin import MessageInfo, QueueInfo
-    from dep2p.protocols.queues.operations.schedules import ScheduleInfo
+lazy from dep2p.client import Client, ClientQueues
+lazy from dep2p.client.queues import replay
+lazy from dep2p.protocols.queues.admin import MessageInfo, QueueInfo
+lazy from dep2p.protocols.queues.operations.schedules import ScheduleInfo
+lazy from dep2p.protocols.queues.wire.admin import parse_reply
 
 _Fields: TypeAlias = dict[str, object]
 _DEAD: Final = "dead"
@@ -123,8 +126,6 @@ def _write(run: Invocation, sink: BinaryIO | None, fields: _Fields, *, more: boo
     if sink is None:
         run.emit(fields)
     else:
-        from json import dumps
-
         sink.write(printable_json(dumps(fields, ensure_ascii=False)).encode() + b"\n")
 
 
@@ -161,8 +162,6 @@ def import_messages(
 
     Messages keep their keys, tags, headers, priorities and due times, and get new ids.
     """
-    from dep2p.client.queues import replay
-
     if finished and dead_of is not None:
         raise CliError("--dead-letters publishes nothing else, so it cannot be combined with --finished", "D1001")
     imported, left_out, dead = 0, Counter[str](), Counter[str]()
@@ -251,10 +250,6 @@ def _advise_of_rest(run: Invocation, left_out: Counter[str], dead: Counter[str])
 def _read(file: Path, schedules: "list[ScheduleInfo]", *, partial: bool) -> "Iterator[tuple[MessageInfo, str]]":
     """Validate an export and add its schedules to the list. Then yield its messages, each dead letter with its
     channel."""
-    from tempfile import TemporaryFile
-
-    from dep2p.protocols.queues.admin import MessageInfo
-
     try:
         with contextlib.ExitStack() as stack:
             lines: IO[bytes] = sys.stdin.buffer if str(file) == "-" else stack.enter_context(file.open("rb"))
@@ -286,12 +281,6 @@ def _parse(
     lines: IO[bytes], file: Path, copy: IO[bytes] | None = None
 ) -> "Iterator[tuple[MessageInfo | ScheduleInfo, _Fields]]":
     """Yield the item and the fields of each line. ``copy`` gets each line, for input that cannot be read twice."""
-    from msgspec import json
-
-    from dep2p.protocols.queues.admin import MessageInfo
-    from dep2p.protocols.queues.operations.schedules import ScheduleInfo
-    from dep2p.protocols.queues.wire.admin import parse_reply
-
     for number, line in enumerate(read_lines(lines, _LINE_BYTES_MAX, is_text=True), 1):
         if copy is not None:
             copy.write(line + b"\n")

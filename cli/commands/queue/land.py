@@ -6,7 +6,7 @@ import re
 import time
 from collections.abc import Generator
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -18,11 +18,18 @@ from dep2p.cli.framework.quantities import parse_history_seconds, time_option
 from dep2p.cli.framework.resolve import resolve_peer
 from dep2p.errors import ConfigError, Dep2pError
 from dep2p.errors.outside_text import printable
-
-if TYPE_CHECKING:
-    from dep2p.client import Client
-    from dep2p.client.transport import Transport
-    from dep2p.spark.landing.job import LandedBatch
+lazy from dep2p.cli.commands.trace.job_errors import job_errors
+lazy from dep2p.client import Client
+lazy from dep2p.client.queues.calls import BrokerCalls
+lazy from dep2p.client.transport import Transport
+lazy from dep2p.protocols.queues.admin import DescribeQueue
+lazy from dep2p.protocols.queues.hosts import chosen_host
+lazy from dep2p.protocols.queues.job_positions import JOB_TIMEOUT_MS
+lazy from dep2p.protocols.queues.operations.offsets import FindOffsets
+lazy from dep2p.spark.landing.job import LandedBatch
+lazy from dep2p.spark.options import StreamReadOptions, parse_options
+lazy from dep2p.spark_analytics.request import AnalysisRequest
+lazy from dep2p.traces.places import PlaceError
 
 _BATCH_ROWS: Final = 1_000_000
 _CONNECTOR_ERROR: Final = r"dep2p\.[\w.]+Error: (.*)"
@@ -73,11 +80,6 @@ def land(
     verbose: Annotated[bool, typer.Option("--verbose", description="Show Spark's own log.")] = False,
 ) -> None:
     """Keep a queue's messages in a Delta Lake table, each exactly once, until stopped."""
-    from dep2p.cli.commands.trace.job_errors import job_errors
-    from dep2p.protocols.queues.job_positions import JOB_TIMEOUT_MS
-    from dep2p.spark.options import StreamReadOptions, parse_options
-    from dep2p.spark_analytics.request import AnalysisRequest
-
     source = _connection_options(run, at, queue) | {
         "groupId": name or re.sub(r"[^A-Za-z0-9_.-]", "_", os.path.basename(os.path.abspath(place)))[:64],
         "groupTimeoutMs": JOB_TIMEOUT_MS + round(2_000 * every),
@@ -116,8 +118,6 @@ def _show(run: Invocation, batch: "LandedBatch") -> None:
 
 @contextlib.contextmanager
 def _landing_errors(place: str) -> Generator[None]:
-    from dep2p.traces.places import PlaceError
-
     try:
         yield
     except (ConfigError, PlaceError) as error:
@@ -140,7 +140,6 @@ def _landing_errors(place: str) -> Generator[None]:
 
 def _broker_of(run: Invocation, at: QueueTarget, queue: str) -> dict[str, str]:
     """Return the realm and the peer of a queue that exists, as far as calls need them."""
-    from dep2p.protocols.queues.hosts import chosen_host
 
     async def find_host(client: "Client") -> str | None:
         await (await at.queues(client)).info(queue)
@@ -176,10 +175,6 @@ def forget_job(
     at: QueueTarget,
 ) -> None:
     """Stop watching a Spark job that has ended for good. Its table or checkpoint is not touched."""
-    from dep2p.client.queues.calls import BrokerCalls
-    from dep2p.protocols.queues.admin import DescribeQueue
-    from dep2p.protocols.queues.operations.offsets import FindOffsets
-
     broker = _broker_of(run, at, queue)
 
     async def forget(transport: "Transport") -> None:

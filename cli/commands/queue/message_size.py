@@ -1,6 +1,6 @@
 """``dep2p queue message-size``: change the size of the largest message that a queue accepts."""
 
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -11,9 +11,7 @@ from dep2p.cli.framework.quantities import parse_bytes
 from dep2p.cli.framework.render import byte_count
 from dep2p.errors import Dep2pError
 from dep2p.errors.outside_text import printable
-
-if TYPE_CHECKING:
-    from dep2p.client import Client
+lazy from dep2p.client import Client
 
 
 @with_target

@@ -2,12 +2,9 @@
 
 from contextlib import suppress
 from shlex import quote
-from typing import TYPE_CHECKING
 
 from dep2p.errors import Dep2pError
-
-if TYPE_CHECKING:
-    from dep2p.client import Client
+lazy from dep2p.client import Client
 
 
 async def queues_next_door(

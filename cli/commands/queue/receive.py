@@ -1,7 +1,7 @@
 """``dep2p queue receive``, ``ack`` and ``invisible``: receive and acknowledge messages by separate commands."""
 
 import os
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -21,10 +21,8 @@ from dep2p.cli.framework.render import byte_count, duration
 from dep2p.errors import NotInFlightError
 from dep2p.errors.codes import EXIT_FAILED, EXIT_OK
 from dep2p.errors.outside_text import printable
-
-if TYPE_CHECKING:
-    from dep2p.client import Client
-    from dep2p.protocols.queues.admin import ReceivedMessage
+lazy from dep2p.client import Client
+lazy from dep2p.protocols.queues.admin import ReceivedMessage
 
 _AWAY_S: Final = 30.0
 """How long `receive` waits for a daemon that goes down during the command."""

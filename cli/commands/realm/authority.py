@@ -2,7 +2,7 @@
 
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -13,9 +13,8 @@ from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.payloads import RealmOption
 from dep2p.cli.framework.quantities import parse_seconds
 from dep2p.cli.framework.render import duration
-
-if TYPE_CHECKING:
-    from dep2p.protocols.realm.ledger.proposal import AuthorityProposal
+lazy from dep2p.identity import Identity
+lazy from dep2p.protocols.realm.ledger.proposal import AuthorityProposal
 
 _PROPOSAL_BYTES_MAX: Final = 4_194_304
 
@@ -24,8 +23,6 @@ KeyFileArgument = Annotated[Path, typer.Argument(description="The key file.", me
 
 def new_key(run: Invocation, file: KeyFileArgument) -> None:
     """Create an authority key and print its id. Needs no daemon."""
-    from dep2p.identity import Identity
-
     key = Identity.generate()
     key.save(file)
     if run.json:
@@ -81,8 +78,6 @@ def apply(run: Invocation) -> None:
 
 
 def _read() -> "AuthorityProposal":
-    from dep2p.protocols.realm.ledger.proposal import AuthorityProposal
-
     try:
         return AuthorityProposal.parse(read_text(sys.stdin.buffer, _PROPOSAL_BYTES_MAX))
     except OSError as error:

@@ -2,16 +2,14 @@
 
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from dep2p.cli.framework.command import Invocation
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.render import short_peer
-
-if TYPE_CHECKING:
-    from dep2p.client import Client
+lazy from dep2p.client import Client
 
 ForceOption = Annotated[
     bool,

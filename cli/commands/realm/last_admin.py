@@ -1,23 +1,22 @@
 """``dep2p realm leave`` refuses to leave a realm's members without an admin."""
 
 import shlex
-from typing import TYPE_CHECKING
 
 from dep2p.base.files.presence import exists
 from dep2p.cli.framework.errors import CliError
 from dep2p.errors import Dep2pError
 from dep2p.errors.outside_text import printable
-
-if TYPE_CHECKING:
-    from dep2p.calls.credentials import Realm
-    from dep2p.client import Client
-    from dep2p.config.loader import Config
+lazy from dep2p.calls.credentials import Realm
+lazy from dep2p.client import Client
+lazy from dep2p.config.loader import Config
+lazy from dep2p.control.governance import is_last_admin
+lazy from dep2p.identity import Identity
+lazy from dep2p.node.realm.ledger.file import read_ledger
+lazy from dep2p.protocols.realm.ledger.state import RealmLedger
 
 
 async def refuse_last_admin(client: "Client", realm: str) -> None:
     """Raises :class:`CliError` when the daemon's node is the last admin of a realm that has other members."""
-    from dep2p.control.governance import is_last_admin
-
     ledger = await client.governance(realm).ledger()
     present = {each.peer for each in await client.members(realm) if each.state != "left"}
     if is_last_admin(ledger, (await client.status()).peer_id, present):
@@ -29,10 +28,6 @@ def refuse_last_admin_on_disk(config: "Config", realm: "Realm") -> None:
     path = config.data_dir / "members" / f"{realm.realm_id}.ledger"
     if not exists(path):  # also where only dep2p-client is installed, which cannot read one
         return
-    from dep2p.identity import Identity
-    from dep2p.node.realm.ledger.file import read_ledger
-    from dep2p.protocols.realm.ledger.state import RealmLedger
-
     ledger = RealmLedger(realm.realm_id, realm.charter_id)
     try:
         ledger.restore(read_ledger(path).entries)

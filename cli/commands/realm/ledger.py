@@ -1,7 +1,7 @@
 """``dep2p realm ledger|remove|rotate|admit|invites|withdraw``: who is a member, and on which terms."""
 
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -23,10 +23,10 @@ from dep2p.cli.framework.render import duration, peer_matches, short_peer, table
 from dep2p.cli.framework.resolve import chosen_names, whole_peer_id
 from dep2p.cli.framework.value_completion import BY_PARAMETER
 from dep2p.errors.outside_text import one_line, printable
-
-if TYPE_CHECKING:
-    from dep2p.client import Client
-    from dep2p.control.governance import CertifiedMember, LedgerReport
+lazy from dep2p.base.text.member_names import is_member_name
+lazy from dep2p.client import Client
+lazy from dep2p.control.governance import CertifiedMember, LedgerReport
+lazy from dep2p.protocols.rights.roles import Role
 
 MemberArgument = Annotated[
     str, typer.Argument(description="A member's name, peer id, or a part of the id.", metavar="PEER")
@@ -212,8 +212,6 @@ def withdraw(
 
 async def find_member(client: "Client", ledger: "LedgerReport", text: str) -> str:
     """Return the one member of this realm that the text names. Raises :class:`CliError`."""
-    from dep2p.base.text.member_names import is_member_name
-
     if text == "self":
         return (await client.status()).peer_id
     exact = whole_peer_id(text) or next((each.peer for each in ledger.members if text and each.name == text), None)
@@ -273,8 +271,6 @@ def _names(ledger: "LedgerReport") -> dict[str, str]:
 
 
 def _rights(member: "CertifiedMember") -> str:
-    from dep2p.protocols.rights.roles import Role
-
     is_default = list(member.rights) == Role(member.role).rights.to_wire()
     return "role default" if is_default else one_line(",".join(member.rights)) or "none"
 

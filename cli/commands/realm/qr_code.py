@@ -2,14 +2,14 @@
 
 from typing import Final
 
+lazy import segno
+
 _BLOCKS: Final = "█▄▀ "
 """Two modules, one above the other. Light ones are drawn, as most terminals are dark; scanners accept both."""
 
 
 def qr_code(text: str, columns_max: int) -> str | None:
     """Return the lines of the code; None when it is wider than ``columns_max``, or the text is too long for one."""
-    import segno
-
     try:
         code = segno.make_qr(text, error="l")
     except segno.DataOverflowError:

@@ -8,12 +8,14 @@ from contextlib import contextmanager
 from pathlib import Path
 from shlex import quote
 from typing import Final
+lazy from getpass import getpass
 
 from dep2p.base.files.bounded_files import UTF16_MARKS, FileTooLargeError, NotTextError, read_bytes, read_text
 from dep2p.cli.framework.command import Invocation
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.payloads import cannot_read
 from dep2p.errors import RealmFileError
+lazy from dep2p.calls.credentials import Realm
 
 _BYTES_MAX: Final = 65_536
 _STDIN: Final = "standard input"
@@ -25,8 +27,6 @@ def read_passphrase(run: Invocation, file: Path | None) -> str:
     Those stay in it: realms have been made from such files, and the same file must give the same realm.
     """
     if file is None and sys.stdin.isatty():
-        from getpass import getpass
-
         passphrase = getpass("passphrase: ")
         if getpass("repeat passphrase: ") != passphrase:
             raise CliError("the passphrases do not match", "D1001")
@@ -97,10 +97,6 @@ def read_invite(invite: str | None, file: Path | None) -> str:
 
 def _ask_for_invite() -> str:
     """Read lines until they hold a whole invite. `getpass` reads one, and leaves the others to the shell."""
-    from getpass import getpass
-
-    from dep2p.calls.credentials import Realm
-
     text = ""
     with _hidden_typing():
         print("invite (input is hidden): ", end="", file=sys.stderr, flush=True)

@@ -3,17 +3,17 @@
 import sys
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import Final
+
+lazy import anyio
 
 from dep2p.cli.framework.command import Invocation
 from dep2p.cli.framework.progress import Progress
 from dep2p.cli.framework.render import byte_count, duration
 from dep2p.errors.outside_text import printable
+lazy from dep2p.base.concurrency.exception_groups import first_error
+lazy from dep2p.calls.files.transfer import FileTransfer
 
-if TYPE_CHECKING:
-    from dep2p.calls.files.transfer import FileTransfer
-
-_T = TypeVar("_T")
 _TICK_S: Final = 1.0
 
 
@@ -29,12 +29,8 @@ class TransferBar:
         self._looks: int | None = None
         """The counts from the wire since the sender's stream began; None at the receiver."""
 
-    async def during(self, transfer: Callable[[], Awaitable[_T]]) -> _T:
+    async def during[T](self, transfer: Callable[[], Awaitable[T]]) -> T:
         """Run the transfer, redraw the bar each second meanwhile, and wipe it at the end."""
-        import anyio
-
-        from dep2p.base.concurrency.exception_groups import first_error
-
         if not self.is_shown:
             return await transfer()
 

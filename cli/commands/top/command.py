@@ -2,15 +2,18 @@
 
 import os
 import sys
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
+lazy import anyio
 
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.quantities import time_option
-
-if TYPE_CHECKING:
-    from dep2p.client import Client, MonitorQuery, MonitorView
+lazy from dep2p.base.encoding.structs import FieldError, convert_fields
+lazy from dep2p.cli.commands.top.screen import TopApp
+lazy from dep2p.cli.commands.top.text import view_text
+lazy from dep2p.client import Client, MonitorQuery, MonitorView
+lazy from dep2p.config.values import nearest
 
 _TABLES = (
     "members, peers, topics, queues, captures, readers, channels, dead-letters, outbox, backlogs, rooms, "
@@ -39,10 +42,6 @@ def top(
     read_only: Annotated[bool, typer.Option("--read-only", description="Disable actions.")] = False,
 ) -> None:
     """Watch rates, members, topics and queues in the terminal; sort, filter and act on them."""
-    from dep2p.base.encoding.structs import FieldError, convert_fields
-    from dep2p.cli.commands.top.text import view_text
-    from dep2p.config.values import nearest
-    from dep2p.control.monitor import MonitorQuery
 
     if table not in _TABLES.split(", "):
         raise typer.BadParameter(f"unknown table {table!r}; {nearest(table, _TABLES.split(', '))}")
@@ -63,8 +62,6 @@ def top(
     async def watch(client: "Client") -> None:
         # A missing daemon or a wrong field is a plain error, before the screen changes.
         await client.admin.monitor(query)
-        from dep2p.cli.commands.top.screen import TopApp
-
         app = TopApp(client, query, interval_s=interval, read_only=read_only)
         await app.run_async(mouse=False)
         if app.return_code:
@@ -75,8 +72,6 @@ def top(
 
 async def view_with_rates(client: "Client", query: "MonitorQuery") -> "MonitorView":
     """Return the second of two views a second apart: a rate needs two readings."""
-    import anyio
-
     await client.admin.monitor(query)
     await anyio.sleep(1.0)
     return await client.admin.monitor(query)

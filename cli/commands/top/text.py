@@ -2,13 +2,11 @@
 
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dep2p.cli.framework.render import byte_count, duration, short_peer, table
 from dep2p.errors.outside_text import one_line
-
-if TYPE_CHECKING:
-    from dep2p.control.monitor import MonitorColumn, MonitorRow, MonitorView, NodeFigures
+lazy from dep2p.control.monitor import MonitorColumn, MonitorRow, MonitorView, NodeFigures
 
 _UNKNOWN: Final = "-"
 

@@ -5,13 +5,12 @@ from collections.abc import Generator
 
 from dep2p.base.loading.distributions import extra_advice
 from dep2p.cli.framework.errors import CliError
+lazy from dep2p.spark_analytics.request import AnalysisError
 
 
 @contextlib.contextmanager
 def job_errors(*, needs_spark: bool = False) -> Generator[None]:
     """Raise `CliError` for the error of a job, and for a missing extra."""
-    from dep2p.spark_analytics.request import AnalysisError
-
     try:
         yield
     except AnalysisError as error:

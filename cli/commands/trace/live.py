@@ -2,7 +2,7 @@
 left."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -14,11 +14,10 @@ from dep2p.cli.framework.payloads import RealmOption
 from dep2p.cli.framework.quantities import time_option
 from dep2p.cli.framework.render import byte_count, duration
 from dep2p.errors.outside_text import printable
-
-if TYPE_CHECKING:
-    from dep2p.client import Client
-    from dep2p.control.replies import TraceState
-    from dep2p.protocols.traces.collection import RemoteTraceOptions
+lazy from dep2p.client import Client
+lazy from dep2p.control.replies import TraceState
+lazy from dep2p.protocols.traces.collection import RemoteTraceOptions
+lazy from dep2p.traces.salvage import salvage as salvage_in
 
 _AllOption = Annotated[
     bool, typer.Option("--all", description="Apply to every member of the realm; needs the right `trace`.")
@@ -145,8 +144,6 @@ def salvage(
     places: Annotated[list[Path], typer.Argument(description="Trace directories.", metavar="DIR…")],
 ) -> None:
     """Complete the trace files of killed nodes. A node also does this for its own files when it restarts."""
-    from dep2p.traces.salvage import salvage as salvage_in
-
     finished: list[str] = []
     busy = cut_bytes = emptied = 0
     for place in places:

@@ -1,7 +1,7 @@
 """``dep2p trace collect``, and the output of ``start``, ``stop`` and ``status`` with ``--all``."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -11,10 +11,8 @@ from dep2p.cli.framework.payloads import RealmOption
 from dep2p.cli.framework.quantities import parse_seconds
 from dep2p.cli.framework.render import byte_count, short_peer, table
 from dep2p.errors.outside_text import one_line
-
-if TYPE_CHECKING:
-    from dep2p.client import Client
-    from dep2p.protocols.traces.collection import CollectedMember, CollectionLosses, CollectOptions, MemberTrace
+lazy from dep2p.client import Client
+lazy from dep2p.protocols.traces.collection import CollectedMember, CollectionLosses, CollectOptions, MemberTrace
 
 _EVERY_S_MIN = 0.1
 _EVERY_S_MAX = 86_400

@@ -4,23 +4,21 @@ import dataclasses
 import inspect
 from collections.abc import Callable
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import typer
 
 from dep2p.cli.framework.quantities import time_option
 from dep2p.spark_analytics.request import AnalysisRequest, RequestOption
 
-_Command = TypeVar("_Command", bound=Callable[..., object])
 
-
-def request_options(*names: str, **defaults: object) -> Callable[[_Command], _Command]:
+def request_options[Command: Callable[..., object]](*names: str, **defaults: object) -> Callable[[Command], Command]:
     """Replace a command's last parameter by the options of these fields; without names, of all.
 
     ``defaults``: those that differ in this command.
     """
 
-    def decorate(command: _Command) -> _Command:
+    def decorate(command: Command) -> Command:
         *parameters, _ = inspect.signature(command).parameters.values()
         for field in dataclasses.fields(AnalysisRequest):
             option = field.metadata.get("option")

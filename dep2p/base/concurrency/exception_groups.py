@@ -5,10 +5,9 @@ Trio is imported only where a nursery is opened: the command line uses the rest 
 
 from collections.abc import AsyncGenerator, Generator, Sequence
 from contextlib import asynccontextmanager, contextmanager
-from typing import TYPE_CHECKING, cast, overload
+from typing import cast, overload
 
-if TYPE_CHECKING:
-    import trio
+lazy import trio
 
 
 @contextmanager
@@ -29,8 +28,6 @@ def unwrap_single() -> Generator[None]:
 @asynccontextmanager
 async def open_nursery_unwrapped() -> "AsyncGenerator[trio.Nursery]":
     """A nursery that raises a single error as it is, instead of a group of one."""
-    import trio
-
     with unwrap_single():
         async with trio.open_nursery() as nursery:
             yield nursery

@@ -1,15 +1,15 @@
 """The answer to a request, with its headers. Pure."""
 
 from collections.abc import Callable
-from typing import Any, Generic, get_args, get_origin
+from typing import Any, get_args, get_origin
 
 import msgspec
 
-from dep2p.base.encoding.bodies import CONTENT_TYPE, JSON, BodyT, decoder_of, encode_message, json_bytes
+from dep2p.base.encoding.bodies import CONTENT_TYPE, JSON, decoder_of, encode_message, json_bytes
 from dep2p.types import Headers
 
 
-class Response(msgspec.Struct, Generic[BodyT], frozen=True):
+class Response[BodyT = bytes](msgspec.Struct, frozen=True):
     """An answer with headers. A handler returns one to set them, and a caller reads them with
     ``response_type=Response`` or ``response_type=Response[Order]``."""
 

@@ -3,14 +3,12 @@
 import re
 from collections.abc import Mapping
 from difflib import get_close_matches
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from msgspec import Struct, inspect
 
 from dep2p.errors.pickling import reduce_error
-
-S = TypeVar("S", bound=Struct)
 
 _AT: Final = re.compile(r"(?P<what>.*?)(?: - at `\$\.?(?P<path>.*)`)?", re.DOTALL)
 _UNKNOWN: Final = re.compile(r"Object contains unknown field `(.*)`", re.DOTALL)

@@ -2,11 +2,10 @@
 
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
-from typing import Any, TypeVarTuple
+from typing import Any
 
 import trio
 
-Arguments = TypeVarTuple("Arguments")
 InlineRunner = Callable[[Callable[[], Any]], Awaitable[Any]]
 
 inline: InlineRunner | None = None

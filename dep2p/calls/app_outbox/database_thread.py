@@ -4,9 +4,6 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from queue import SimpleQueue
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 class DatabaseThread:
@@ -19,7 +16,7 @@ class DatabaseThread:
         """Start the thread."""
         threading.Thread(target=self._work, name="dep2p outbox relay", daemon=True).start()
 
-    def submit(self, function: Callable[[], T]) -> Future[T]:
+    def submit[T](self, function: Callable[[], T]) -> Future[T]:
         """Call a function after those that were submitted before."""
         future: Future[T] = Future()
 

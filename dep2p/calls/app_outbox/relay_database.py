@@ -40,6 +40,7 @@ from dep2p.errors import (
     StreamClosedError,
 )
 from dep2p.protocols.queues.wire.frames import PUBLISHER_BYTES, WireMessage
+lazy from dep2p.calls.app_outbox.postgres import connect
 
 logger: logging.Logger = logging.getLogger("dep2p.storage")
 
@@ -112,8 +113,6 @@ class AppOutboxDatabase:
 
     def _connect(self) -> AppConnection:
         if self._database == POSTGRES:
-            from dep2p.calls.app_outbox.postgres import connect
-
             server = connect(self._address, application_name="dep2p outbox relay")
             self._db, self._close = app_connection(server), server.close
         else:

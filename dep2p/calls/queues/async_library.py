@@ -3,10 +3,7 @@
 import math
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import Any, NamedTuple, Protocol, TypeVar
-
-E = TypeVar("E")
-E_co = TypeVar("E_co", covariant=True)
+from typing import Any, NamedTuple, Protocol
 
 
 class Signal(Protocol):
@@ -51,9 +48,9 @@ class AsyncLibrary(NamedTuple):
     in_thread: Callable[..., Awaitable[Any]]
 
 
-class _TimedCore(Protocol[E_co]):
+class _TimedCore[E](Protocol):
     def next_deadline(self) -> float | None: ...
-    def on_time(self, now: float, /) -> E_co: ...
+    def on_time(self, now: float, /) -> E: ...
 
 
 class Timer:
@@ -69,7 +66,7 @@ class Timer:
         """Ask the core for its next deadline again."""
         self._sleeper.unpark_all()
 
-    async def run(self, core: _TimedCore[E], do: Callable[[E], None]) -> None:
+    async def run[E](self, core: _TimedCore[E], do: Callable[[E], None]) -> None:
         """Carry out the effects of each deadline with ``do``, until cancelled."""
         while True:
             at = core.next_deadline()

@@ -11,7 +11,7 @@ from typing import Final, Protocol
 
 from dep2p.base.seams import time
 from dep2p.errors import Dep2pError
-from dep2p.protocols.queues.admin import AdminRequest, DescribeQueue, DescribeRoute, MessageInfo, R
+from dep2p.protocols.queues.admin import AdminReply, AdminRequest, DescribeQueue, DescribeRoute, MessageInfo
 from dep2p.protocols.queues.clients.replay import import_batches
 from dep2p.protocols.queues.names import is_ephemeral
 
@@ -22,7 +22,7 @@ _SINGLES: Final = 8
 
 
 class _Asking(Protocol):
-    def __call__(self, request: AdminRequest[R], /) -> Awaitable[R]: ...
+    def __call__[R: AdminReply](self, request: AdminRequest[R], /) -> Awaitable[R]: ...
 
 
 class BatchRoom:

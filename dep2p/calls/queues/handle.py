@@ -5,7 +5,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any, Unpack, overload
 
 from dep2p.base.arguments import checks_arguments, unchecked
-from dep2p.base.encoding.bodies import Payload, T
+from dep2p.base.encoding.bodies import Payload
 from dep2p.calls.app_outbox.app_outbox import DEFAULT_TABLE, publish_in
 from dep2p.calls.queues.job_batch import BatchBroker, JobBatch, plan_batch, running_batch
 from dep2p.calls.unentered import MustBeEntered
@@ -50,7 +50,7 @@ class BaseQueueHandle:
     ) -> AbstractAsyncContextManager[JobBatch[bytes]]: ...
 
     @overload
-    def submit_many(
+    def submit_many[T](
         self,
         bodies: Iterable[Payload],
         *,
@@ -108,7 +108,7 @@ class BaseQueueHandle:
     ) -> list[bytes]: ...
 
     @overload
-    async def map(
+    async def map[T](
         self,
         bodies: Iterable[Payload],
         *,

@@ -11,13 +11,13 @@ from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from itertools import islice
-from typing import Any, Final, Generic, Protocol, Self
+from typing import Any, Final, Protocol, Self
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from dep2p.base.arguments import WrongTypeError, plain_text
-from dep2p.base.encoding.bodies import BodyT, Payload, decoder_of, encode_all
+from dep2p.base.encoding.bodies import Payload, decoder_of, encode_all
 from dep2p.base.encoding.json_values import encode_headers
 from dep2p.base.seams import entropy
 from dep2p.calls.queues.async_library import AsyncLibrary
@@ -35,7 +35,7 @@ from dep2p.errors import (
     RateLimitedError,
 )
 from dep2p.errors.outside_text import one_line
-from dep2p.protocols.queues.admin import AdminRequest, R
+from dep2p.protocols.queues.admin import AdminReply, AdminRequest
 from dep2p.protocols.queues.attributes import encode_options
 from dep2p.protocols.queues.jobs import JOBS_MAX, NAME_PATTERN, PART_JOBS_MAX, digest_of, other_jobs_text
 from dep2p.protocols.queues.operations.batches import (
@@ -70,7 +70,7 @@ _PASSING_CODES: Final = frozenset("D1009 D3001 D3006 D3008 D4001 D4002 D5001 D52
 
 
 class _Operate(Protocol):
-    def __call__(self, request: AdminRequest[R], /) -> Awaitable[R]: ...
+    def __call__[R: AdminReply](self, request: AdminRequest[R], /) -> Awaitable[R]: ...
 
 
 class BatchBroker(Struct, frozen=True):
@@ -130,7 +130,7 @@ def plan_batch(
     return BatchPlan(request, encoded, result_type, is_named=name is not None)
 
 
-class JobBatch(Generic[BodyT]):
+class JobBatch[BodyT = bytes]:
     """An async iterator over the outcomes of a batch, in the order in which its jobs end; from ``submit_many``."""
 
     def __init__(self, broker: BatchBroker, plan: BatchPlan) -> None:

@@ -1,8 +1,6 @@
 """The outcome of one job of a batch, as a program gets it."""
 
-from typing import Generic
-
-from dep2p.base.encoding.bodies import BodyT, decoder_of
+from dep2p.base.encoding.bodies import decoder_of
 from dep2p.calls.queues.job_values import decode_value
 from dep2p.errors import JobError
 from dep2p.errors.outside_text import one_line
@@ -11,7 +9,7 @@ from dep2p.protocols.queues.operations.batches import EndedJob
 _ENDS = {"no_result": "has no result", "dead": "has failed", "dropped": "was dropped"}
 
 
-class JobOutcome(Generic[BodyT]):
+class JobOutcome[BodyT = bytes]:
     """A job that has ended: with its result, or with the error that says why it has none."""
 
     __slots__ = ("_batch", "_job", "_result_type")

@@ -8,7 +8,7 @@ from typing import Final, Protocol
 from dep2p.calls.queues.async_library import AsyncLibrary
 from dep2p.calls.queues.relay_flow import NumberedBroker
 from dep2p.errors import Dep2pError, PartitionMovedError, QueueNotFoundError
-from dep2p.protocols.queues.admin import AdminRequest, R
+from dep2p.protocols.queues.admin import AdminReply, AdminRequest
 from dep2p.protocols.queues.operations.offsets import DescribeProducer
 from dep2p.protocols.queues.wire.frames import PUBLISHER_BYTES, WireMessage
 
@@ -19,7 +19,7 @@ _LOOK_S: Final = 2.0
 class OutboxRelayBroker(NumberedBroker, Protocol):
     """The broker of a relay, which also answers questions."""
 
-    def ask(self, request: AdminRequest[R]) -> Awaitable[R]:
+    def ask[R: AdminReply](self, request: AdminRequest[R]) -> Awaitable[R]:
         """Carry out an administrative request."""
         ...
 

@@ -5,7 +5,7 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from concurrent.futures import wait
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import Final, Self, TypeVar, TypeVarTuple
+from typing import Final, Self
 
 from dep2p.base.concurrency.exception_groups import unwrap_single
 from dep2p.calls.app_outbox.away_shards import AwayShard, OutboxRefusal, OutboxRelayBatch
@@ -17,8 +17,6 @@ from dep2p.calls.queues.relay_flow import AppOutboxWork, OutboxRelayFlow
 from dep2p.errors import Dep2pError, QueueFullError, StoreLockedError, StreamClosedError
 from dep2p.protocols.timing.backoff import Backoff
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 RELAY_RETRY: Final = Backoff(0.1, 10.0)
 """Delays between the tries of a relay."""
 _WHOLE_TRIES: Final = 5
@@ -174,7 +172,7 @@ class BaseOutboxRelay:
             each.set()
         del self._flushes[:count]
 
-    async def _call(self, function: Callable[[*Ts], T], *arguments: *Ts) -> T:
+    async def _call[*Ts, T](self, function: Callable[[*Ts], T], *arguments: *Ts) -> T:
         call, waited_s = self._thread.submit(lambda: function(*arguments)), 0.0
         while True:
             await self._library.in_thread(wait, [call], _WAIT_S, limiter=self._limiter)

@@ -5,11 +5,18 @@ from typing import Protocol
 
 from dep2p.base.arguments import checks_arguments
 from dep2p.errors import NotInFlightError
-from dep2p.protocols.queues.admin import AckMessages, AdminRequest, ChangeInvisible, R, ReceivedMessage, ReceiveMessages
+from dep2p.protocols.queues.admin import (
+    AckMessages,
+    AdminReply,
+    AdminRequest,
+    ChangeInvisible,
+    ReceivedMessage,
+    ReceiveMessages,
+)
 
 
 class _Ask(Protocol):
-    def __call__(self, request: AdminRequest[R], /) -> Awaitable[R]: ...
+    def __call__[R: AdminReply](self, request: AdminRequest[R], /) -> Awaitable[R]: ...
 
 
 @checks_arguments

@@ -15,7 +15,7 @@ import msgspec
 
 from dep2p.control.queues import STAGED_ROWS_MAX, CommitStage, StageRows
 from dep2p.errors import MessageTooLargeError, PartitionMovedError, QueueFullError, QueueMessageNotFoundError
-from dep2p.protocols.queues.admin import AdminRequest, DescribeQueue, R
+from dep2p.protocols.queues.admin import AdminReply, AdminRequest, DescribeQueue
 from dep2p.protocols.queues.attributes import decode_attributes, encode_options
 from dep2p.protocols.queues.names import logical_partition
 from dep2p.protocols.queues.operations.offsets import DescribeProducer
@@ -45,7 +45,7 @@ ORDER BY part, rows.key, rank,
 
 
 class _Asking(Protocol):
-    def __call__(self, request: AdminRequest[R], /) -> R: ...
+    def __call__[R: AdminReply](self, request: AdminRequest[R], /) -> R: ...
 
 
 class StageTarget(NamedTuple):

@@ -7,7 +7,7 @@ behind: a collector that finds the piece for its position already there continue
 import contextlib
 import threading
 from collections.abc import Callable, Mapping
-from typing import Annotated, BinaryIO, Final, NamedTuple, TypeVar, TypeVarTuple
+from typing import Annotated, BinaryIO, Final, NamedTuple
 
 import anyio
 import anyio.to_thread
@@ -32,9 +32,6 @@ _LOCK: Final = "_collector/lock"
 _CANCELLED_S: Final = 5.0
 """How long a cancelled collector waits for an object store, whose own timeouts and retries take minutes."""
 _POLL_S: Final = 0.02
-
-_Arguments = TypeVarTuple("_Arguments")
-_Result = TypeVar("_Result")
 
 
 class RunProgress(Struct, frozen=True):
@@ -85,13 +82,13 @@ class CollectorFolder:
         self._caught_up: dict[str, int] = {}
         """For each member, the run whose last piece was new. What follows that piece cannot have been merged."""
 
-    async def run(self, call: Callable[[*_Arguments], _Result], *arguments: *_Arguments) -> _Result:
+    async def run[*Arguments, Result](self, call: Callable[[*Arguments], Result], *arguments: *Arguments) -> Result:
         """Run a call in a thread. Cancellation waits for it, but only briefly for a store that does not answer."""
         if isinstance(self.place, DirectoryPlace):  # its lock must be held until the last write has ended
             return await anyio.to_thread.run_sync(call, *arguments)
         running = threading.Lock()
 
-        def locked() -> _Result:
+        def locked() -> Result:
             if not running.acquire(blocking=False):
                 raise OSError("the call was cancelled before it began")
             try:

@@ -15,6 +15,7 @@ from dep2p.control.queues import BackupSummary, BatchMessage, NewQueueBatch, Pub
 from dep2p.protocols.queues.admin import MessageInfo, QueueInfo
 from dep2p.protocols.queues.clients.replay import delay_left_s
 from dep2p.protocols.queues.wire.admin import reply_fields
+lazy from dep2p.storage.sqlite.backup import complete, partial_file
 
 _ROOM_TIMEOUT_S: Final = 600.0
 """How long a batch waits for queue space. The call's timeout is longer, so that the daemon reports the cause."""
@@ -48,8 +49,6 @@ def _imported(message: MessageInfo) -> BatchMessage:
 
 async def backup(calls: BrokerCalls, path: Path) -> BackupSummary:
     """See `ClientQueues.backup`."""
-    from dep2p.storage.sqlite.backup import complete, partial_file
-
     if "peer" in calls.params:
         raise ValueError("a member's store cannot be copied from here: make the backup with its own daemon")
     with partial_file(path) as partial:

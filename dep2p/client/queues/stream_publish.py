@@ -17,7 +17,7 @@ from dep2p.control.encoding import encode_item
 from dep2p.control.errors import DaemonUnreachableError, code_of
 from dep2p.control.queues import BatchMessage, NewQueueBatch, PublishedBatch, QueuedMany
 from dep2p.errors import Dep2pError, QueueFullError, QueueIsDistributedError, RequestTimeoutError
-from dep2p.protocols.queues.admin import AdminRequest, R
+from dep2p.protocols.queues.admin import AdminReply, AdminRequest
 from dep2p.protocols.queues.operations.catalog import ANSWER_TIMEOUT_S
 from dep2p.protocols.queues.wire.admin import reply_fields
 from dep2p.protocols.queues.wire.frames import PUBLISHER_BYTES
@@ -155,7 +155,7 @@ class StreamPublish:
             bodies, most, tries = bodies[len(part) :], 2 * len(part), 0
             until_s = anyio.current_time() + self._timeout_s
 
-    async def _ask_briefly(self, request: AdminRequest[R]) -> R:
+    async def _ask_briefly[R: AdminReply](self, request: AdminRequest[R]) -> R:
         with anyio.move_on_after(_ROOM_ANSWER_S):
             return await self._calls.operate(request)
         raise RequestTimeoutError("the broker has not described its queue in time")

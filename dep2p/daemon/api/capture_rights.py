@@ -16,6 +16,7 @@ from dep2p.protocols.queues.failover_group import NODES_MAX
 from dep2p.protocols.rights.captured_topics import lacked_topic_right
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.types import PeerId
+lazy from dep2p.protocols.capture.wire import CAPTURE_KINDS
 
 _REMEMBER_S: Final = 2.0
 """How long to cache another broker's answer that a queue captures nothing. A busy program asks once in this time."""
@@ -84,8 +85,6 @@ def _running(control: Control, realm: str | None, peers: str) -> list[PeerId]:
 
 def _is_capturing_now(control: Control, realm: str | None, peers: str) -> bool:
     """Return whether one of the brokers is this node, or is up and announces a capture."""
-    from dep2p.protocols.capture.wire import CAPTURE_KINDS
-
     members = control.node.membership(realm or None)
     announcing = (peer for kind in CAPTURE_KINDS.values() for each in members.announced(kind).values() for peer in each)
     return not {control.node.peer_id, *announcing}.isdisjoint(_running(control, realm, peers))

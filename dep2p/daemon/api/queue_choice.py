@@ -1,16 +1,12 @@
 """The broker that a call about queues means."""
 
-from typing import TYPE_CHECKING
-
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import Fields
 from dep2p.daemon.problems import Problem
 from dep2p.protocols.queues.failover_group import NODES_MAX
 from dep2p.protocols.queues.names import check_name
-
-if TYPE_CHECKING:
-    from dep2p.node.queues.public.queues import Queues
-    from dep2p.node.queues.service.realm_queues import RealmQueues
+lazy from dep2p.node.queues.public.queues import Queues
+lazy from dep2p.node.queues.service.realm_queues import RealmQueues
 
 
 async def chosen_queues(control: Control, query: Fields) -> "Queues":

@@ -1,14 +1,10 @@
 """A daemon's outbox: that of its node, and the messages of its MQTT bridges."""
 
-from typing import TYPE_CHECKING
-
 from msgspec.structs import replace
 
 from dep2p.control.replies import OutboxList, OutboxMessage
 from dep2p.daemon.api.context import Control
-
-if TYPE_CHECKING:
-    from dep2p.daemon.mqtt.bridge_backlog import BridgeBacklog
+lazy from dep2p.daemon.mqtt.bridge_backlog import BridgeBacklog
 
 
 def bridge_backlog(control: Control, realm: str | None = None) -> "BridgeBacklog | None":

@@ -14,6 +14,7 @@ from dep2p.daemon.dashboard.logins import LINK_TTL_S, DashboardLogins
 from dep2p.daemon.http.listeners import open_dashboard
 from dep2p.daemon.http.server import HttpServer
 from dep2p.daemon.problems import Problem
+lazy from dep2p.daemon.dashboard.gate import DashboardGate, read_static_files
 
 _logger = logging.getLogger("dep2p.daemon.dashboard")
 _LOOPBACK: Final = "127.0.0.1"
@@ -58,8 +59,6 @@ class DashboardServer:
         return await self._logins.end_all()
 
     async def _listen(self) -> None:
-        from dep2p.daemon.dashboard.gate import DashboardGate, read_static_files
-
         async with self._opening:
             if self._url:
                 return

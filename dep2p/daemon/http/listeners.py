@@ -5,7 +5,6 @@ import os
 import socket
 import stat
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import trio
 
@@ -16,9 +15,7 @@ from dep2p.base.system.permissions import exposure
 from dep2p.base.system.sockets import UNIX_FAMILY, listen_tcp, unix_family
 from dep2p.config.validation import split_address, split_loopback
 from dep2p.daemon.problems import Problem
-
-if TYPE_CHECKING:
-    from dep2p.base.files.port_file import PortFile
+lazy from dep2p.base.files.port_file import PortFile, connect_by_file
 
 _BACKLOG = 128
 _STALE_TIMEOUT_S = 1.0
@@ -50,8 +47,6 @@ def open_unix(path: Path) -> trio.SocketListener:
 
 def open_port_file(path: Path) -> "tuple[trio.SocketListener, PortFile]":
     """Like `open_unix`, without Unix sockets. Each connection must then pass a `PortGuard`."""
-    from dep2p.base.files.port_file import PortFile, connect_by_file
-
     try:
         with contextlib.suppress(FileNotFoundError, ConnectionError, TimeoutError):
             connect_by_file(path, _STALE_TIMEOUT_S).close()

@@ -4,16 +4,15 @@ https://github.com/multiformats/multiaddr/blob/master/protocols/DNSADDR.md
 """
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy from dns.resolver import Resolver
 
 from dep2p.base.concurrency.imports import import_in_thread
 from dep2p.base.seams import threads
 from dep2p.host.addresses import Address, expect_peer
 from dep2p.host.connections.upgrade import UpgradeError
 from dep2p.types import PeerId
-
-if TYPE_CHECKING:
-    from dns.resolver import Resolver
 
 LOOKUPS_MAX: Final = 8
 """Names that are looked up for one address, nested ones included."""
@@ -27,8 +26,6 @@ LookUpTxt = Callable[[str], Awaitable[list[str]]]
 
 def system_resolver() -> "Resolver":
     """Return a resolver with the system's current settings, which change when a laptop moves."""
-    from dns.resolver import Resolver
-
     return Resolver()
 
 

@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 import trio
 
@@ -11,9 +11,7 @@ from dep2p.host.interface import Connection, HostEvent, ProtocolGate
 from dep2p.protocols.reachability.model import ReachabilityReport
 from dep2p.protocols.timing.backoff import Backoff
 from dep2p.types import PeerId
-
-if TYPE_CHECKING:
-    from dep2p.host.discovery.libp2p_adapter import FacadeHost
+lazy from dep2p.host.discovery.libp2p_adapter import FacadeHost
 
 logger: logging.Logger = logging.getLogger("dep2p.host")
 

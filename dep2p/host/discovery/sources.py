@@ -4,6 +4,10 @@ from collections.abc import Sequence
 
 from dep2p.host.discovery.interface import Discovery
 from dep2p.host.libp2p_import import import_lean
+lazy from dep2p.host.discovery.bootstrap import BootstrapDiscovery
+lazy from dep2p.host.discovery.dht import DhtDiscovery
+lazy from dep2p.host.discovery.mdns import MdnsDiscovery
+lazy from dep2p.host.discovery.rendezvous import RendezvousDiscovery
 
 
 def discovery_sources(
@@ -15,20 +19,12 @@ def discovery_sources(
     """
     sources: list[Discovery] = []
     if bootstrap:
-        from dep2p.host.discovery.bootstrap import BootstrapDiscovery
-
         sources.append(BootstrapDiscovery(bootstrap))
     if mdns:
-        from dep2p.host.discovery.mdns import MdnsDiscovery
-
         sources.append(MdnsDiscovery())
     if rendezvous:
-        from dep2p.host.discovery.rendezvous import RendezvousDiscovery
-
         sources.append(RendezvousDiscovery(rendezvous))
     if dht:
         import_lean("libp2p.peer.envelope", "libp2p.records.pubkey")
-        from dep2p.host.discovery.dht import DhtDiscovery
-
         sources.append(DhtDiscovery())
     return sources

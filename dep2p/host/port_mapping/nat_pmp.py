@@ -1,7 +1,6 @@
 """A router that speaks NAT-PMP."""
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 import trio
 
@@ -26,8 +25,6 @@ from dep2p.protocols.port_mapping.nat_pmp import (
     encode_map,
     is_about,
 )
-
-A = TypeVar("A", bound=NatPmpAnswer)
 
 
 def _decoded(data: bytes) -> NatPmpExternalHost | NatPmpMapping:
@@ -89,7 +86,7 @@ class NatPmpMapper:
         self._external_host = answer.host
         return RouterCheck(answer.host)
 
-    def _noted(self, answer: A) -> A:
+    def _noted[A: NatPmpAnswer](self, answer: A) -> A:
         self._restarted |= self._epoch.has_restarted(answer.epoch_s, trio.current_time())
         return answer
 

@@ -9,6 +9,7 @@ import trio
 from dep2p.base.seams import entropy
 from dep2p.host.addresses import Address, parse_address, socket_family
 from dep2p.protocols.addresses.dialable import AddressScope, address_scope
+lazy from dep2p.protocols.netcheck.udp_probe import ID_BYTES, ask, is_answer
 
 _IP_MTU: Final = 14
 _IPV6_MTU: Final = 24
@@ -55,8 +56,6 @@ async def ask_udp(addr: str, *, timeout_s: float) -> Literal["answered", "closed
 
     "closed": its machine says that no socket has the port. "silent" also for an address that is none of QUIC by IP.
     """
-    from dep2p.protocols.netcheck.udp_probe import ID_BYTES, ask, is_answer
-
     address = _ip_address(addr)
     if address is None or address.transport != "quic":
         return "silent"

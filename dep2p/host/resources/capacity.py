@@ -4,13 +4,11 @@ The default limits suit a hub with thousands of members, so most of their slots 
 """
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dep2p.base.limits import Limits
 from dep2p.base.system.process import descriptors_max, raise_descriptors_max
-
-if TYPE_CHECKING:
-    from dep2p.protocols.relay.bounds import CircuitBounds, ReservationBounds
+lazy from dep2p.protocols.relay.bounds import CircuitBounds, ReservationBounds, unproven_places
 
 _DEFAULT: Final = Limits()
 _SHARED_CONNECTIONS: Final = 512
@@ -50,8 +48,6 @@ def connections_max(limits: Limits, connections: int) -> int:
 
 def reservation_bounds(limits: Limits) -> "ReservationBounds":
     """Return the bounds of a relay's reservations. All members may be behind the NAT of one carrier."""
-    from dep2p.protocols.relay.bounds import ReservationBounds, unproven_places
-
     total = limits.relay_reservations_max
     shared = _shared(total, _DEFAULT.relay_reservations_max, _SHARED_RELAY_SLOTS)
     per_block = max(ReservationBounds().members_per_block_max, total - total // 8)
@@ -63,8 +59,6 @@ def circuit_bounds(limits: Limits) -> "CircuitBounds":
 
     The default limits of bytes and time are for strangers. Each applies to members too once the operator changes it.
     """
-    from dep2p.protocols.relay.bounds import CircuitBounds, unproven_places
-
     total = limits.relay_circuits_max
     streams = limits.streams_per_connection_max - _SPARE_STREAMS
     per_member = max(CircuitBounds().per_member_max, min(total // 2, streams))

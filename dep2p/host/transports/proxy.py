@@ -6,6 +6,8 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 import trio
+lazy from python_socks import ProxyError, ProxyType
+lazy from python_socks.async_.trio import Proxy
 
 from dep2p.base.concurrency.imports import import_in_thread
 from dep2p.config.proxy import ProxyUrl
@@ -70,8 +72,6 @@ async def _http_connect(stream: trio.abc.Stream, proxy: ProxyUrl, authority: str
 
 async def _socks_connect(tcp: trio.SocketStream, proxy: ProxyUrl, address: Address) -> None:
     await import_in_thread("python_socks.async_.trio")
-    from python_socks import ProxyError, ProxyType
-    from python_socks.async_.trio import Proxy
 
     class Connected(Proxy):
         """A first hop that hands over our socket: python-socks cannot set options on its own."""

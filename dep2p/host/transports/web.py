@@ -1,7 +1,7 @@
 """The layers that carry a connection through web infrastructure: a proxy, TLS and a WebSocket."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 from libp2p.io.abc import ReadWriteCloser
@@ -18,12 +18,10 @@ from dep2p.host.connections.upgrade import UpgradeError
 from dep2p.host.transports.small_segments import PrepareSocket
 from dep2p.host.transports.tcp import Prepare, tcp_stream
 from dep2p.protocols.addresses.proxy_routes import DialRoute, dial_routes
-
-if TYPE_CHECKING:
-    from dep2p.host.server_tls import ServerTls
-    from dep2p.host.transports.tls import TlsClient
-    from dep2p.host.transports.websocket import WebSocketStream
-
+lazy from dep2p.host.server_tls import ServerTls
+lazy from dep2p.host.transports.proxy import open_tunnel
+lazy from dep2p.host.transports.tls import TlsClient
+lazy from dep2p.host.transports.websocket import WebSocketStream
 
 _TLS: Final = "dep2p.host.transports.tls"
 """Loaded on first use, because OpenSSL takes memory."""
@@ -48,8 +46,6 @@ class WebOptions(Struct, frozen=True, kw_only=True):
 
 async def _websocket() -> "type[WebSocketStream]":
     await import_in_thread("dep2p.host.transports.websocket")  # only hosts that speak it load wsproto
-    from dep2p.host.transports.websocket import WebSocketStream
-
     return WebSocketStream
 
 
@@ -87,8 +83,6 @@ class WebLayers:
         """Connect to the address's host and port through the proxy. Raises OSError, IOException or UpgradeError."""
         if self._options.proxy is None:
             raise UpgradeError("no proxy is configured")
-        from dep2p.host.transports.proxy import open_tunnel
-
         return await open_tunnel(self._options.proxy, address, self._secure, prepare)
 
     async def connect(self, stream: trio.abc.Stream, address: Address) -> ReadWriteCloser:
@@ -119,7 +113,6 @@ class WebLayers:
             )
         await import_in_thread(_TLS)
         await import_in_thread("dep2p.host.server_tls")
-        from dep2p.host.server_tls import ServerTls
         from dep2p.host.transports.tls import TlsConnection
 
         try:  # this key protects nothing that Noise does not

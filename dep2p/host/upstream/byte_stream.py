@@ -8,22 +8,19 @@ stream writes what was queued, so that cancelling a caller can never leave half 
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Protocol, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 import trio
 from libp2p.stream_muxer.exceptions import MuxedStreamEOF
+lazy from libp2p.abc import IMuxedStream
 
 from dep2p.base.concurrency.stall import run_while_moving
 from dep2p.errors import LocalProtocolError, StreamClosedError
 from dep2p.host.interface import Connection, EndCallback, MuxedConnection, ReceiveCallback
 from dep2p.host.resources.host_scopes import STREAM_BYTES
 from dep2p.host.resources.scopes import Account
-from dep2p.protocols.timing.stall import LEFT_BYTES_MIN
-
-if TYPE_CHECKING:
-    from libp2p.abc import IMuxedStream
-
 from dep2p.host.scopes import new_scope
+from dep2p.protocols.timing.stall import LEFT_BYTES_MIN
 
 logger: logging.Logger = logging.getLogger("dep2p.host")
 

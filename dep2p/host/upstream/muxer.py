@@ -5,17 +5,14 @@ Only QUIC has such connections. TCP, WebSocket and relayed ones use our own yamu
 
 import logging
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING
 
 import trio
+lazy from libp2p.abc import IMuxedConn, IMuxedStream
 
 from dep2p.errors import StreamClosedError
 from dep2p.host.interface import LeafEnd, MuxedConnection
 from dep2p.host.resources.turns import EARLY_WEIGHT_MAX, STREAM_WEIGHT
 from dep2p.host.upstream.byte_stream import MuxedByteStream
-
-if TYPE_CHECKING:
-    from libp2p.abc import IMuxedConn, IMuxedStream
 
 logger: logging.Logger = logging.getLogger("dep2p.host")
 

@@ -1,7 +1,7 @@
 """Wires up the components that track a realm's readers, and that redirect pending messages when readers change."""
 
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
@@ -40,10 +40,9 @@ from dep2p.protocols.delivery.readers.directory import MemberReaders
 from dep2p.protocols.delivery.readers.rows import ReaderRow, RowState
 from dep2p.protocols.realm.statement import TopicGroup
 from dep2p.types import PeerId
-
-if TYPE_CHECKING:
-    from dep2p.node.delivery.absent.spare_copies import SpareCopies
-    from dep2p.node.delivery.jobs.held_jobs import HeldJobs
+lazy from dep2p.node.delivery.absent.spare_copies import SpareCopies
+lazy from dep2p.node.delivery.jobs.held_jobs import HeldJobs
+lazy from dep2p.node.delivery.jobs.moves import JobMoves
 
 _FIRST_CONTACT_S: Final = 4.0
 _POLL_S: Final = 0.05
@@ -126,15 +125,11 @@ class RealmReaders:
     @cached_property
     def held_jobs(self) -> "HeldJobs":
         """Keeps spare copies of the jobs that MQTT sites have stored. It is created on first use."""
-        from dep2p.node.delivery.jobs.held_jobs import HeldJobs
-
         return HeldJobs(self._log, self.known, self.lanes)
 
     @cached_property
     def spare(self) -> "SpareCopies":
         """Knows which messages an absent copy of a capture can do without. It is created on first use."""
-        from dep2p.node.delivery.absent.spare_copies import SpareCopies
-
         return SpareCopies(self._log, self._captures.can_fetch, self.known)
 
     def restore(self) -> None:
@@ -194,8 +189,6 @@ class RealmReaders:
 
     async def _move_jobs(self) -> None:
         await self.lanes.busy_job_lanes()
-        from dep2p.node.delivery.jobs.moves import JobMoves
-
         await JobMoves(self._log, self.known, self.lanes).run()
 
     def _on_loaded(self) -> None:

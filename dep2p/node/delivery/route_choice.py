@@ -6,7 +6,6 @@ once, in order, whichever routes bring it. A lane falls back to its own link whe
 
 from collections.abc import Callable, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING
 from weakref import WeakSet
 
 from dep2p.node.delivery.log.message_log import MessageLog
@@ -16,10 +15,8 @@ from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.protocols.delivery.lanes import is_of_subscribers
 from dep2p.protocols.delivery.presence import RESTART_S
 from dep2p.types import PeerId
-
-if TYPE_CHECKING:
-    from dep2p.node.delivery.forwarding.holder_choice import Handover
-    from dep2p.node.delivery.mesh.author import MeshAuthor
+lazy from dep2p.node.delivery.forwarding.holder_choice import HOLDER_NOTE, Handover
+lazy from dep2p.node.delivery.mesh.author import MeshAuthor
 
 
 class MemberRoutes:
@@ -121,8 +118,6 @@ class MemberRoutes:
 
     def recall(self, lane: PeerSender) -> None:
         """Ask the holder, if one was ever chosen, to delete a lane's parcels because messages in them were dropped."""
-        from dep2p.node.delivery.forwarding.holder_choice import HOLDER_NOTE
-
         if HOLDER_NOTE in self._context.notes:
             self._handover_of(lane).parcels.recall(lane)
 
@@ -186,8 +181,6 @@ class MemberRoutes:
 
     def _handover_of(self, lane: PeerSender) -> "Handover":
         if self._handover is None:
-            from dep2p.node.delivery.forwarding.holder_choice import Handover
-
             self._handover = Handover(self._log, self._needs_holder)
         self._handover.want(lane)
         return self._handover

@@ -5,7 +5,7 @@ from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import aclosing
 from functools import cached_property, partial
 from itertools import islice
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 import trio
 from msgspec import Struct, structs
@@ -54,9 +54,7 @@ from dep2p.protocols.wire.payload import HeaderEncoder, check_body, check_name
 from dep2p.storage.delivery_store import OVERHEAD_BYTES
 from dep2p.topic_types import Acknowledgement
 from dep2p.types import PeerId, RealmId, Rng
-
-if TYPE_CHECKING:
-    from dep2p.node.delivery.trace_events import TracedStatuses
+lazy from dep2p.node.delivery.trace_events import TracedStatuses, member_backlogs
 
 _IDLE_CHECK_S: Final = 60.0
 _SWEEP_S: Final = 600.0
@@ -620,16 +618,12 @@ class ReliableDelivery:
 
     def traced(self, log: TraceLog) -> "TracedStatuses":
         """Return a watcher that writes every message's changes of state to a trace."""
-        from dep2p.node.delivery.trace_events import TracedStatuses
-
         return TracedStatuses(
             self._watchers, self._watched, log, lambda each: self.log.lane(each.peer, each.lane).core.epoch
         )
 
     def backlogs(self) -> list[Backlog]:
         """List, for a trace, what waits for each member, and the readers here that keep dying."""
-        from dep2p.node.delivery.trace_events import member_backlogs
-
         is_reachable = self.context.gate.topology.is_reachable
         waiting = member_backlogs(self.log.listed_lanes(), is_reachable, self.realm_id)
         return [*waiting, *self.context.dying.backlogs(self.realm_id)]

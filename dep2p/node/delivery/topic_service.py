@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import cached_property, partial
 from itertools import groupby
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 from msgspec import structs
@@ -51,11 +51,11 @@ from dep2p.protocols.rights.right_set import RightKind, denial_text
 from dep2p.storage.delivery_store import OVERHEAD_BYTES
 from dep2p.topic_types import Acknowledgement, WaitFor
 from dep2p.types import PeerId
-
-if TYPE_CHECKING:
-    from dep2p.node.delivery.forwarding.holder import ParcelKeeper
-    from dep2p.node.delivery.mesh.author import MeshAuthor
-    from dep2p.node.delivery.mesh.forwarder import MeshForwarder
+lazy from dep2p.node.delivery.accepting.topic_batches import append_batch
+lazy from dep2p.node.delivery.forwarding.holder import ParcelKeeper
+lazy from dep2p.node.delivery.forwarding.leaf import LeafUploads
+lazy from dep2p.node.delivery.mesh.author import MeshAuthor
+lazy from dep2p.node.delivery.mesh.forwarder import MeshForwarder
 
 _OWN_HEADERS_BYTES: Final = 32
 """The bytes reserved for dep2p's own headers on a publish that is sent singly, not counting the topic's name."""
@@ -138,8 +138,6 @@ class DeliveryTopics:
         self.uploads: LaneUploads | None = None
         captures.bringing_s = lambda peer, pattern: self.readers.spare.bringing_s(peer, pattern)
         if pubsub.hubs.is_leaf and log.context.journal.is_durable:
-            from dep2p.node.delivery.forwarding.leaf import LeafUploads
-
             self.uploads = uploads = LeafUploads(log, membership)
             self._upload_parcels = uploads.parcels.run
         elif not pubsub.hubs.is_leaf:
@@ -147,8 +145,6 @@ class DeliveryTopics:
 
     @cached_property
     def _mesh(self) -> "MeshForwarder":
-        from dep2p.node.delivery.mesh.forwarder import MeshForwarder
-
         return MeshForwarder(
             self._log.context,
             self._pubsub,
@@ -159,14 +155,10 @@ class DeliveryTopics:
 
     @cached_property
     def _mesh_author(self) -> "MeshAuthor":
-        from dep2p.node.delivery.mesh.author import MeshAuthor
-
         return MeshAuthor(self._log, self._mesh)
 
     @cached_property
     def _parcels(self) -> "ParcelKeeper":
-        from dep2p.node.delivery.forwarding.holder import ParcelKeeper
-
         return ParcelKeeper(self._log, self._membership)
 
     def parcels(self) -> "ParcelKeeper":
@@ -298,8 +290,6 @@ class DeliveryTopics:
         self, drafts: Sequence[TopicDraft], by: Acknowledgement, origin: object | None
     ) -> list[AppendedPublishes]:
         """See `DeliveryOfTopics`."""
-        from dep2p.node.delivery.accepting.topic_batches import append_batch
-
         ttl_s, appended = _checked_options(by), list[AppendedPublishes]()
         if self._calls or by.critical_peers is not None or self._would_wait(by.wait_for):
             return appended

@@ -44,6 +44,7 @@ from dep2p.protocols.messaging.stream_timeouts import NO_OWN_TIMEOUTS, StreamTim
 from dep2p.protocols.services.waiting import WaitingQuery, WaitingReport
 from dep2p.protocols.wire.payload import check_name
 from dep2p.types import PeerId, RealmId, Rng
+lazy from dep2p.node.messaging.broadcast import to_each
 
 __all__ = [
     "MessageStream",
@@ -503,8 +504,6 @@ class Messaging:
         """Send a `request` to each peer, at most ``concurrency`` at a time; return each one's response or error, in the
         order of the peers.
         """
-        from dep2p.node.messaging.broadcast import to_each
-
         check_name(name)
         if timeout_s is not None and not timeout_s >= 0:
             raise ValueError(f"timeout_s is {timeout_s}: it cannot be negative")
@@ -530,8 +529,6 @@ class Messaging:
         A peer whose link stays full for ``Limits.request_timeout_s`` gets RequestTimeoutError, and does not delay the
         others.
         """
-        from dep2p.node.messaging.broadcast import to_each
-
         check_name(name)
 
         async def one(peer: PeerId) -> None:

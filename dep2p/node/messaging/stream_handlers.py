@@ -6,16 +6,14 @@ place over in the same step, so a newcomer cannot overtake the line.
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec import Struct
 
 from dep2p.protocols.fairness.shares import MemberShares
 from dep2p.protocols.services.turns import ProgramTurns
 from dep2p.types import PeerId
-
-if TYPE_CHECKING:
-    from dep2p.node.messaging.message_stream import MessageStream
+lazy from dep2p.node.messaging.message_stream import MessageStream
 
 StreamHandler = Callable[["MessageStream"], Awaitable[None]]
 

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import accumulate, islice
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 import trio
 from msgspec import structs
@@ -33,9 +33,7 @@ from dep2p.node.pubsub.topic import SharedTopic
 from dep2p.node.pubsub.validation import Validation
 from dep2p.node.pubsub.wire_formats import OversizedRpcs
 from dep2p.types import PeerId, RealmId
-
-if TYPE_CHECKING:
-    from dep2p.gossipsub.codecs.libp2p import Libp2pCodec
+lazy from dep2p.gossipsub.codecs.libp2p import Libp2pCodec
 
 _MEMBER_MESSAGE_WORK: Final = 1
 """The cost of a member's message, for its turns: a quarter of the real one. Messages have turns of their own when they

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from msgspec import Struct
 
@@ -13,9 +13,7 @@ from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.realm.statement import TopicGroup
 from dep2p.topic_types import Acknowledgement, TopicMessage
 from dep2p.types import PeerId, RealmId
-
-if TYPE_CHECKING:
-    from dep2p.node.pubsub.subscription import Subscription
+lazy from dep2p.node.pubsub.subscription import Subscription
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from dep2p.base.encoding.length_prefixed import LengthPrefixedDecoder, encode_length_prefixed
 from dep2p.errors import ErrorCode, ProtocolError, WireError, error_from_wire
@@ -31,9 +31,7 @@ from dep2p.protocols.wire.frame import (
     oversized_parts,
 )
 from dep2p.types import RealmId, peer_id_bytes
-
-if TYPE_CHECKING:
-    from dep2p.gossipsub.codecs.libp2p import Libp2pCodec
+lazy from dep2p.gossipsub.codecs.libp2p import Libp2pCodec
 
 _GOSSIP: Final = int(FrameType.GOSSIP)
 _ERROR: Final = int(FrameType.ERROR)
@@ -322,8 +320,6 @@ class PublicWire:
         self.idontwant_ids_max: int = IDS_PER_RPC
         self.pace: Pace | None = options.pace
         self.has_signatures: bool = options.policy is SigningPolicy.STRICT_SIGN
-        from dep2p.gossipsub.codecs.libp2p import Libp2pCodec
-
         codec = self._codec = Libp2pCodec(
             peer_id_bytes(identity.peer_id), identity.sign, options.id_function(), params, policy=options.policy
         )

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 from msgspec import UNSET, Struct, convert
 
@@ -16,10 +16,9 @@ from dep2p.protocols.rights.member_rights import MemberRights
 from dep2p.protocols.rights.right_set import RightKind, denial_text
 from dep2p.protocols.wire.cbor import decode_bounded, encode_canonical
 from dep2p.types import PeerId, RealmId, parse_peer_id
-
-if TYPE_CHECKING:  # a node loads these with its first queue
-    from dep2p.protocols.queues.admin import AccessChange, QueueAccess
-    from dep2p.protocols.queues.queue import Queue
+lazy from dep2p.protocols.queues.admin import AccessChange, QueueAccess
+lazy from dep2p.protocols.queues.queue import Queue
+lazy from dep2p.protocols.rights.captured_topics import capture_denial
 
 _PREFIX: Final = "access/"
 _PEERS_MAX: Final = 1_000
@@ -56,8 +55,6 @@ def require_certified(
 
 
 def _require_topics(members: MemberRights, peer: PeerId, queue: str, right: Right, captured: str) -> None:
-    from dep2p.protocols.rights.captured_topics import capture_denial
-
     rights = members.of(peer)
     if rights is not None and (denial := capture_denial(rights, peer, RIGHT_KINDS[right], queue, captured)):
         raise QueueAccessError(denial)
@@ -109,8 +106,6 @@ class Access(Struct, frozen=True):
 
     def as_reply(self) -> "QueueAccess":
         """The access as a reply has it."""
-        from dep2p.protocols.queues.admin import QueueAccess
-
         return QueueAccess(publish=self.publish, consume=self.consume, administer=self.administer)
 
     def as_dict(self) -> dict[str, object]:
@@ -167,8 +162,6 @@ class Rights:
 
     def restore(self, definitions: Mapping[str, bytes]) -> None:
         """Replace all known rules by the stored ones. Raises ``ValueError``, ProtocolError for a damaged definition."""
-        from dep2p.protocols.queues.admin import AccessChange
-
         self._by_queue.clear()
         for key, raw in definitions.items():
             if key.startswith(_PREFIX):

@@ -4,13 +4,13 @@ app."""
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Sequence
-from typing import Any, Final, Generic, Self, cast, overload
+from typing import Any, Final, Self, cast, overload
 
 import trio
 
 from dep2p.base.arguments import WrongTypeError, check_number, checks_arguments, unchecked
 from dep2p.base.callbacks import ignore
-from dep2p.base.encoding.bodies import BodyT, T, decoder_of
+from dep2p.base.encoding.bodies import decoder_of
 from dep2p.base.encoding.typed_handlers import DecodedQueueMessages
 from dep2p.calls.queues.unsettled import UnsettledWatch, log_stale_result
 from dep2p.errors import NotInFlightError, StoreUnknownError
@@ -180,7 +180,7 @@ def _for_frame(delay_s: object, reason: object) -> tuple[int | None, str]:
 
 
 @checks_arguments
-class QueueMessage(Generic[BodyT]):
+class QueueMessage[BodyT = bytes]:
     """A message that a consumer holds. Settle it once: finish, requeue, release or reject."""
 
     __slots__ = (
@@ -393,7 +393,7 @@ class Messages:
         self._unsettled = UnsettledWatch(trio.current_time)
 
     @overload
-    def decoded(self, body_type: type[T]) -> AsyncIterator[QueueMessage[T]]: ...
+    def decoded[T](self, body_type: type[T]) -> AsyncIterator[QueueMessage[T]]: ...
 
     @overload
     def decoded(self, body_type: object) -> AsyncIterator[QueueMessage[Any]]: ...

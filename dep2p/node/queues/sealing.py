@@ -4,7 +4,7 @@ import logging
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 from msgspec.structs import replace
@@ -19,7 +19,6 @@ from dep2p.protocols.queues.admin import (
     DeadLetterPage,
     ExportPage,
     MessageList,
-    R,
     ReceivedMessage,
     ReceivedMessages,
 )
@@ -37,9 +36,6 @@ logger: logging.Logger = logging.getLogger("dep2p.queues")
 _KEY_WAIT_MS: Final = 3_000
 """The delay of a message whose key this node lacks: the key may be on its way, or another consumer may have it."""
 _LINES_PER_S: Final = 1 / 60
-
-_Browsed = TypeVar("_Browsed", bound=BrowsedMessage | ScheduleInfo)
-_Reply = TypeVar("_Reply", bound=AdminReply)
 
 
 class QueueSealing:
@@ -63,7 +59,7 @@ class QueueSealing:
                 return messages
         return [replace(each, body=sealer.outgoing("queue", queue, each.body)) for each in messages]
 
-    def outgoing_request(self, request: AdminRequest[R]) -> AdminRequest[R]:
+    def outgoing_request[R: AdminReply](self, request: AdminRequest[R]) -> AdminRequest[R]:
         """Return a request as it goes to the broker: that of a schedule has a payload. Raises SealedContentError."""
         seen: object = request
         if isinstance(seen, SetSchedule):
@@ -114,7 +110,7 @@ class QueueSealing:
                 results.append(DeliveryResult(kind, each.partition, each.seq, delay_ms, str(error)))
         return opened, results
 
-    def open_reply(self, queue: str, reply: _Reply) -> _Reply:
+    def open_reply[Reply: AdminReply](self, queue: str, reply: Reply) -> Reply:
         """Return an administrative reply with its payloads opened."""
         seen: object = reply
         if isinstance(seen, ReceivedMessages):
@@ -154,7 +150,7 @@ class QueueSealing:
                 self._not_opened(queue, error)
         return tuple(opened)
 
-    def _browsed(self, queue: str, message: _Browsed) -> _Browsed:
+    def _browsed[Browsed: BrowsedMessage | ScheduleInfo](self, queue: str, message: Browsed) -> Browsed:
         """Decrypt a message; one that this node cannot decrypt is returned as stored."""
         if not is_sealed(message.body):
             return message

@@ -18,7 +18,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 from msgspec import Struct
@@ -37,9 +37,7 @@ from dep2p.node.realm.links.link import FrameCap
 from dep2p.node.realm.links.pull_link import LinkCalls, SessionLink
 from dep2p.protocols.timing.backoff import Backoff
 from dep2p.types import PeerId, Rng
-
-if TYPE_CHECKING:
-    from dep2p.protocols.sessions.client import ClientSession
+lazy from dep2p.protocols.sessions.client import ClientSession
 
 logger: logging.Logger = logging.getLogger("dep2p.sessions")
 

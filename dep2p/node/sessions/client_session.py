@@ -27,7 +27,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable
 from inspect import CORO_CLOSED, getcoroutinestate
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
@@ -64,11 +64,11 @@ from dep2p.protocols.sessions.wire import (
 )
 from dep2p.protocols.wire.frame import Frame
 from dep2p.types import PeerId, peer_id_bytes
-
-if TYPE_CHECKING:
-    from dep2p.node.sessions.client_link import SessionContext
-    from dep2p.node.sessions.trace_events import SessionTrace
-    from dep2p.protocols.sessions.client import ClientSession
+lazy from dep2p.node.sessions.client_answers import Answers
+lazy from dep2p.node.sessions.client_link import LinkKeeper, SessionContext
+lazy from dep2p.node.sessions.trace_events import SessionTrace
+lazy from dep2p.protocols.sessions.client import ClientSession
+lazy from dep2p.protocols.sessions.resume_token import SessionToken, encode_token
 
 _NEVER: Final = float("inf")
 _PUSHES: Final = (PUSH, AFTER, BEFORE)
@@ -90,9 +90,6 @@ class OpenSession(BaseOpenSession):
 
     def __init__(self, core: ClientSession, peer: PeerId, context: SessionContext) -> None:
         # Imported here, so that a node which opens no session does not load them.
-        from dep2p.node.sessions.client_answers import Answers
-        from dep2p.node.sessions.client_link import LinkKeeper
-
         self.core = core
         self.peer = peer
         self.name: str = core.name
@@ -267,8 +264,6 @@ class OpenSession(BaseOpenSession):
         return self.token if self.core.receiver.stale else self._token(self.core.epoch, seq)
 
     def _token(self, epoch: int, handled: int) -> str:
-        from dep2p.protocols.sessions.resume_token import SessionToken, encode_token
-
         return encode_token(SessionToken(self.core.session_id, epoch, handled, peer_id_bytes(self.peer), self.name))
 
     def handled(self) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 from msgspec import Struct
@@ -21,10 +21,8 @@ from dep2p.protocols.sessions.wire import AFTER, BEFORE, PUSH, RESPONSE, SKIP, R
 from dep2p.protocols.sessions.wire import FAILURE as FAILURE_KIND
 from dep2p.protocols.wire.frame import Frame
 from dep2p.types import PeerId
-
-if TYPE_CHECKING:
-    from dep2p.node.sessions.trace_events import SessionTrace
-    from dep2p.protocols.sessions.server import ServerSession
+lazy from dep2p.node.sessions.trace_events import SessionTrace
+lazy from dep2p.protocols.sessions.server import ServerSession
 
 logger: logging.Logger = logging.getLogger("dep2p.sessions")
 

@@ -5,7 +5,7 @@ from collections import Counter, deque
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
@@ -40,9 +40,11 @@ from dep2p.protocols.sessions.wire import SESSION_ID_BYTES, SKIPPED_FRAMES, Resu
 from dep2p.protocols.wire.frame import Frame, FrameType
 from dep2p.protocols.wire.payload import check_body, check_name
 from dep2p.types import PeerId, RealmId, Rng, peer_id_bytes
-
-if TYPE_CHECKING:
-    from dep2p.protocols.sessions.client import ClientSession
+lazy from dep2p.node.sessions.client_link import SessionContext
+lazy from dep2p.node.sessions.trace_events import SessionTrace
+lazy from dep2p.protocols.sessions.client import ClientSession
+lazy from dep2p.protocols.sessions.resume_token import decode_token
+lazy from dep2p.protocols.sessions.server import ServerSession
 
 logger: logging.Logger = logging.getLogger("dep2p.sessions")
 
@@ -126,8 +128,6 @@ class SessionService:
 
     def trace_to(self, log: TraceLog | None) -> None:
         """Write events to this trace from now on; None stops tracing."""
-        from dep2p.node.sessions.trace_events import SessionTrace
-
         self._trace_log = log
         for session in self._served.values():
             session.trace = None if log is None else SessionTrace(log, session.id, session.peer, "in", session.core)
@@ -300,9 +300,6 @@ class SessionService:
         return session
 
     def _create(self, link: SessionLink, resume: Resume) -> Session | None:
-        from dep2p.node.sessions.trace_events import SessionTrace
-        from dep2p.protocols.sessions.server import ServerSession
-
         refusal: Dep2pError | None = None
         entry = self._registry.find(self._realm_id, resume.name)
         of_peer = sum(peer == link.peer for peer, _id in self._served)
@@ -427,9 +424,6 @@ class SessionService:
         timeout_s: float | None = None,
     ) -> OpenSession:
         """Like `open`, for a caller that ends it by `OpenSession.aclose` or `detach` itself."""
-        from dep2p.node.sessions.client_link import SessionContext
-        from dep2p.node.sessions.trace_events import SessionTrace
-
         nursery = self._nursery
         if nursery is None:
             raise StreamClosedError("sessions are not running")
@@ -459,9 +453,6 @@ class SessionService:
     def _core(
         self, peer: PeerId, name: str, body: bytes, token: str | None, options: SessionOptions
     ) -> "ClientSession":
-        from dep2p.protocols.sessions.client import ClientSession
-        from dep2p.protocols.sessions.resume_token import decode_token
-
         if token is None:
             return ClientSession(self._rng.randbytes(SESSION_ID_BYTES), name, options, data=body)
         place = decode_token(token)

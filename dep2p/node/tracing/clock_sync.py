@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
@@ -12,9 +12,17 @@ from dep2p.errors import Dep2pError, ProtocolError, ProtocolNotSupportedError
 from dep2p.host.interface import ByteStream, Connection, Host
 from dep2p.node.realm.interface import RealmGate
 from dep2p.types import PeerId, RealmId
-
-if TYPE_CHECKING:
-    from dep2p.protocols.timing.clock_sync import ClockExchange
+lazy from dep2p.protocols.timing.clock_sync import (
+    ANSWER_BYTES,
+    ASK_BYTES,
+    ROUNDS,
+    ROUNDS_MAX,
+    ClockExchange,
+    best,
+    decode_answer,
+    encode_answer,
+    encode_ask,
+)
 
 _TIMEOUT_S: Final = 5.0
 _ANSWERING_MAX: Final = 64
@@ -77,8 +85,6 @@ class Clocks:
         return int(self._wall() * 1e6)
 
     async def _answer(self, stream: ByteStream) -> None:
-        from dep2p.protocols.timing.clock_sync import ASK_BYTES, ROUNDS_MAX, encode_answer
-
         peer = stream.connection.peer
         if (
             not self._gate.is_verified(stream.connection)
@@ -131,8 +137,6 @@ class Clocks:
 
     async def ask(self, connection: Connection) -> "ClockExchange | None":
         """Return the best of some exchanges on a verified connection; None, and counted, when none succeeded."""
-        from dep2p.protocols.timing.clock_sync import ANSWER_BYTES, ROUNDS, best, decode_answer, encode_ask
-
         stream: ByteStream | None = None
         try:
             with trio.fail_after(_TIMEOUT_S):

@@ -10,7 +10,7 @@ import zlib
 from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 import msgspec
 import trio
@@ -34,9 +34,7 @@ from dep2p.traces import schema
 from dep2p.traces.schema import SCHEMA_VERSION as V
 from dep2p.traces.schema import MessageRef, OneMessage, TraceEvent
 from dep2p.types import PeerId
-
-if TYPE_CHECKING:
-    from dep2p.node.tracing.state import StandingFacts
+lazy from dep2p.node.tracing.state import StandingFacts
 
 PROGRAM: Final = ContextVar("dep2p.program", default="")
 """The client program for which the daemon runs the current task."""
@@ -146,8 +144,6 @@ class TraceLog:
 
     def start(self, *, rpcs: bool, sample: float = 1.0) -> None:
         """Take events from now on. ``sample``: the share of messages whose events are taken."""
-        from dep2p.node.tracing.state import StandingFacts
-
         self._sample_below = sample_below(sample)
         self._events = []
         self.pending.clear()

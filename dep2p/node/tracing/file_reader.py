@@ -8,6 +8,7 @@ from typing import BinaryIO, NamedTuple
 from dep2p.base.files.presence import exists
 from dep2p.base.system.files import open_descriptor, read_at
 from dep2p.protocols.traces.collection import FRAME_BYTES_MAX, RUNS_MAX, ChunkPlace, RunPosition
+lazy from dep2p.traces.files import SUFFIX, frames_from, parse_file_name
 
 
 class WriterState(NamedTuple):
@@ -66,8 +67,6 @@ class TraceFileReader:
         A collector never returns to an earlier file, so the list must have no hole. One pass over a directory can miss
         a file that is renamed meanwhile, but two cannot. Files that are begun meanwhile are left for the next list.
         """
-        from dep2p.traces.files import SUFFIX, parse_file_name
-
         runs: dict[int, dict[int, Path]] = {}
         for directory in writer.directories * 2:
             for path in directory.glob(f"date=*/hour=*/*{self._node}-*{SUFFIX}"):
@@ -93,8 +92,6 @@ def _read(path: Path, offset: int, size_bytes: int) -> tuple[int, bytes]:
 
 
 def _frames(file: BinaryIO, offset: int, size_bytes: int) -> tuple[int, bytes]:
-    from dep2p.traces.files import frames_from
-
     until = offset
     for start, end in frames_from(file, offset):
         if end - start <= FRAME_BYTES_MAX:

@@ -8,6 +8,8 @@ from typing import Final
 from dep2p.config.node_record import RECORD, NodeRecord, record_if_readable
 from dep2p.errors import ConfigError, StoreError
 from dep2p.errors.outside_text import printable
+lazy from dep2p.node.history.retained.value_copy import count_live
+lazy from dep2p.storage.sqlite.backup import contents_of
 
 _KEEP_HISTORY: Final = (
     "copy the history with `dep2p queue create NAME --capture PATTERN` on another member, and repeat that here after "
@@ -28,9 +30,6 @@ def require_nothing_left(data_dir: Path, former: Path) -> None:
 
 def _contents(former: Path) -> dict[str, str]:
     """Describe each kind of thing in a file, with the step that saves it. Raises StoreError, ``OSError``."""
-    from dep2p.node.history.retained.value_copy import count_live  # these load the modules of queues
-    from dep2p.storage.sqlite.backup import contents_of
-
     held = contents_of(former)
     kinds: tuple[tuple[Counter[str], str, str], ...] = (
         (held.waiting, "unfinished messages or dead letters", "let the jobs finish, or export them"),

@@ -13,6 +13,10 @@ from dep2p.config.proxy import parse_proxy_url
 from dep2p.host.interface import Host
 from dep2p.identity import Identity
 from dep2p.protocols.relay.duties import RelayMode
+lazy from dep2p.host.discovery.sources import discovery_sources
+lazy from dep2p.host.host import HostOptions, LibP2PHost
+lazy from dep2p.host.libp2p_import import import_libp2p
+lazy from dep2p.host.transports.web import WebOptions
 
 
 class NetworkOptions(Struct, frozen=True, kw_only=True):
@@ -47,13 +51,7 @@ def libp2p_host(
 ) -> AbstractAsyncContextManager[Host]:
     """Make a host that runs while its block does. Raises ListenError on entry."""
     # Here, so that a MemoryHost needs no libp2p.
-    from dep2p.host.libp2p_import import import_libp2p
-
     import_libp2p()
-    from dep2p.host.discovery.sources import discovery_sources
-    from dep2p.host.host import HostOptions, LibP2PHost
-    from dep2p.host.transports.web import WebOptions
-
     return LibP2PHost.open(
         identity,
         listen=network.listen,

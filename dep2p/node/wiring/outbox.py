@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 import trio
 
@@ -14,9 +14,7 @@ from dep2p.node.realm.rights.roster import NodeRoster
 from dep2p.protocols.delivery.states import DeliveryStatus
 from dep2p.topic_types import Lagged
 from dep2p.types import PeerId
-
-if TYPE_CHECKING:
-    from dep2p.node.delivery.service import ReliableDelivery
+lazy from dep2p.node.delivery.service import ReliableDelivery
 
 _STATUSES_BUFFER = 0
 

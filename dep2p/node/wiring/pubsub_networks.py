@@ -3,7 +3,7 @@
 from collections import Counter
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
@@ -25,9 +25,7 @@ from dep2p.node.pubsub.wire_formats import PublicPubSub, PublicWire, RealmWire, 
 from dep2p.node.realm.links.fairness import Fairness
 from dep2p.node.realm.membership import Membership
 from dep2p.types import PeerId
-
-if TYPE_CHECKING:
-    from dep2p.node.pubsub.json_tracer import TraceFile
+lazy from dep2p.node.pubsub.json_tracer import TraceFile
 
 _STANDARD: Final = GossipParams()
 
@@ -83,8 +81,6 @@ class PubSubs:
         """Start the trace file and the public network, where wanted. Raises ``OSError`` for the file."""
         self._first_seqno = first_seqno
         if trace_json is not None:
-            from dep2p.node.pubsub.json_tracer import TraceFile
-
             self._tracing = True
             self._trace_file = TraceFile(trace_json, self._identity.peer_id)
             await nursery.start(self._trace_file.run)

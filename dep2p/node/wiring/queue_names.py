@@ -4,7 +4,7 @@ waited in a member's outbox."""
 import logging
 import math
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
@@ -22,12 +22,13 @@ from dep2p.protocols.queues.hosts import ANNOUNCED_AS, FAILOVER_KIND, MORE_KIND,
 from dep2p.protocols.realm.own_record import CHANGE_INTERVAL_S
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.types import PeerId, RealmId
-
-if TYPE_CHECKING:
-    from dep2p.node.delivery.service import ReliableDelivery
-    from dep2p.node.queues.following.locator import ChannelLocator
-    from dep2p.protocols.queues.queue import Queue
-    from dep2p.protocols.queues.wire.frames import WireMessage
+lazy from dep2p.node.delivery.service import ReliableDelivery
+lazy from dep2p.node.queues.access import require_host, rights_name
+lazy from dep2p.node.queues.following.locator import ChannelLocator
+lazy from dep2p.node.wiring.queue_copies import QueueCopies
+lazy from dep2p.protocols.queues.attributes import with_dedup_id
+lazy from dep2p.protocols.queues.queue import Queue
+lazy from dep2p.protocols.queues.wire.frames import WireMessage
 
 _logger = logging.getLogger("dep2p.queues")
 
@@ -113,8 +114,6 @@ class QueueNames:
         engine = self._store.engine
         if engine is None:
             return {}
-        from dep2p.node.queues.access import rights_name
-
         return {
             name: queue
             for (realm, name), queue in engine.registry.queues.items()
@@ -225,8 +224,6 @@ class QueueNames:
     def locator(self) -> "ChannelLocator":
         """Return what finds a channel among the copies of a capture."""
         if self._locator is None:
-            from dep2p.node.wiring.queue_copies import QueueCopies
-
             copies = QueueCopies(self._membership, self._owners, self._hosted_here, self._captures_here)
             self._locator = self._queues.service().new_locator(copies)
         return self._locator
@@ -247,10 +244,6 @@ class QueueNames:
 
     async def send(self, host: PeerId, name: str, message: "WireMessage", ttl_s: float | None) -> Receipt:
         """Put a publish into the outbox, as a reliable message to the queue's host."""
-        from dep2p.node.queues.access import require_host
-        from dep2p.protocols.queues.attributes import with_dedup_id
-        from dep2p.protocols.queues.wire.frames import WireMessage
-
         require_host(self._membership.rights, host, name)
         # A host that crashes before it acknowledges gets the message again.
         attributes, body = with_dedup_id(message.attributes, entropy.token_hex(12)), message.body
@@ -260,8 +253,6 @@ class QueueNames:
 
     async def _take(self, message: Notification) -> None:
         await load_queue_modules()
-        from dep2p.protocols.queues.wire.frames import WireMessage
-
         name, attributes = message.headers.get("queue"), message.headers.get("attributes")
         if not (message.is_reliable and isinstance(name, str) and isinstance(attributes, bytes)):
             raise HandlerError("a publish from an outbox is a reliable message with the headers queue and attributes")

@@ -8,7 +8,7 @@ the node refuses to choose.
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
@@ -21,9 +21,7 @@ from dep2p.protocols.queues.hosts import ANNOUNCED_AS, FAILOVER_KIND, MORE_KIND,
 from dep2p.protocols.realm.hub_messages import MemberQuery
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.types import PeerId
-
-if TYPE_CHECKING:  # a node loads it with its first queue
-    from dep2p.protocols.queues.admin import FailoverGroupInfo
+lazy from dep2p.protocols.queues.admin import FailoverGroupInfo, ReadFailoverGroup
 
 _ASK_S: Final = 3.0
 _TWIN_S: Final = 0.5
@@ -263,8 +261,6 @@ class QueueOwners:
         return group is not None and all(each in group.nodes for each in absent)
 
     async def _group_of(self, peer: PeerId) -> "FailoverGroupInfo | None":
-        from dep2p.protocols.queues.admin import ReadFailoverGroup
-
         with (
             trio.move_on_after(self._membership.topology.timeout_s(_ASK_S, CONNECT_ROUND_TRIPS, peer)),
             suppress(Dep2pError),

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
 
 import trio
 from msgspec.structs import replace
@@ -33,15 +32,12 @@ from dep2p.storage.server_check import ServerStore
 from dep2p.storage.shared_store import OwnedStore, unshared_status
 from dep2p.storage.sqlite.store import SqliteStore
 from dep2p.types import PeerId, RealmId, Rng
-
-if TYPE_CHECKING:
-    from dep2p.node.queues.broker.engine import NodeOfEngine, QueueEngine
-    from dep2p.node.queues.broker.interfaces import CaptureHost
-    from dep2p.node.queues.broker.ownership import StoreOwnership
-    from dep2p.node.queues.service.named_queues import QueueNaming
-    from dep2p.node.queues.service.service import QueueService
-
-T = TypeVar("T")
+lazy from dep2p.node.queues.broker.engine import NodeOfEngine, QueueEngine
+lazy from dep2p.node.queues.broker.interfaces import CaptureHost
+lazy from dep2p.node.queues.broker.ownership import LeasedStoreOwnership, StoreOwnership
+lazy from dep2p.node.queues.own_consumers import OwnConsumers
+lazy from dep2p.node.queues.service.named_queues import QueueNaming
+lazy from dep2p.node.queues.service.service import OwnedQueues, QueueService
 
 
 async def load_queue_modules() -> None:
@@ -74,8 +70,6 @@ class NodeQueueStore:
         self.file: SqliteStore | None = None
         """The store, if it is a file."""
         if settings.standby:
-            from dep2p.node.queues.broker.ownership import LeasedStoreOwnership
-
             stores = settings.shared_stores(peer, on_loss=losses.add)
             self._ownership = LeasedStoreOwnership(stores, peer, self._new_engine, settings.defaults, fairness)
         else:
@@ -87,8 +81,6 @@ class NodeQueueStore:
                 self._own_alone()
 
     def _new_engine(self, store: QueueStore, node: "NodeOfEngine") -> "QueueEngine":
-        from dep2p.node.queues.broker.engine import QueueEngine
-
         return QueueEngine(
             store,
             defaults=self._settings.defaults,
@@ -99,10 +91,6 @@ class NodeQueueStore:
         )
 
     def _own_alone(self) -> "StoreOwnership":
-        from dep2p.node.queues.broker.engine import NodeOfEngine
-        from dep2p.node.queues.broker.ownership import StoreOwnership
-        from dep2p.node.queues.own_consumers import OwnConsumers
-
         node = NodeOfEngine(consumers=OwnConsumers(self._peer), on_unwritable=self._lose)
         self._ownership = StoreOwnership(self._new_engine(self._store, node), self._fairness)
         self._ownership.trace_to(self._log)
@@ -117,7 +105,7 @@ class NodeQueueStore:
         await self._is_lost.wait()
         return self._lost[0]
 
-    async def _call(self, function: Callable[[], T]) -> T:
+    async def _call[T](self, function: Callable[[], T]) -> T:
         return await self._calls.open(function) if self._store.is_durable else function()
 
     async def open(self) -> None:
@@ -246,8 +234,6 @@ class QueueServiceOnDemand:
     def service(self) -> "QueueService":
         """Return the service; the first call starts it."""
         if self._service is None:
-            from dep2p.node.queues.service.service import OwnedQueues, QueueService
-
             queues = OwnedQueues(self._store.ownership(), self._store.rights)
             self._service = QueueService(
                 self._host,

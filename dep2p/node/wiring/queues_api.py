@@ -24,7 +24,7 @@ from dep2p.node.queues.service.realm_queues import LocalQueues, RealmQueues
 from dep2p.node.queues.types import SubscribeOptions
 from dep2p.node.realm.rights.roster import NodeRoster
 from dep2p.node.wiring.services import NodeServices, RealmServices
-from dep2p.protocols.queues.admin import AdminRequest, QueueRequest, R
+from dep2p.protocols.queues.admin import AdminReply, AdminRequest, QueueRequest
 from dep2p.protocols.queues.attributes import encode_options
 from dep2p.protocols.queues.hosts import HostedQueue, chosen_host, found_second_warning, only_in_realm
 from dep2p.protocols.queues.names import check_name
@@ -58,7 +58,7 @@ class NodeQueues(LocalQueues):
         self._node = node
         self._hosted = services.queue_store.hosted
 
-    async def ask(self, request: AdminRequest[R]) -> R:
+    async def ask[R: AdminReply](self, request: AdminRequest[R]) -> R:
         try:
             return await super().ask(request)
         except QueueNotFoundError as error:

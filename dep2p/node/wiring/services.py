@@ -3,7 +3,7 @@
 import dataclasses
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, Protocol
+from typing import Literal, Protocol
 
 import trio
 from msgspec import Struct
@@ -33,22 +33,20 @@ from dep2p.storage.delivery_store import MemoryDeliveryStore, SqliteDeliveryStor
 from dep2p.storage.kinds import DELIVERY_STORE, QUEUE_STORE, StoreKind
 from dep2p.storage.losses import LossRecord
 from dep2p.storage.recorded_stores import OpenedFile
-
-if TYPE_CHECKING:
-    from dep2p.node.delivery.service import ReliableDelivery
-    from dep2p.node.delivery.topic_service import DeliveryTopics
-    from dep2p.node.history.capture.service import Captures
-    from dep2p.node.history.retained.service import RetainedValues
-    from dep2p.node.messaging.member_services import MemberServices
-    from dep2p.node.pubsub.gathers import TopicGathers
-    from dep2p.node.pubsub.missed_messages import MissedMessages
-    from dep2p.node.pubsub.topic_groups import TopicGroups
-    from dep2p.node.pubsub.topic_readers import TopicReaders
-    from dep2p.node.tracing.clock_sync import Clocks
-    from dep2p.node.tracing.realm_traces import RealmTraces
-    from dep2p.node.wiring.network_reports import NetworkReports
-    from dep2p.node.wiring.queue_names import QueueNames
-    from dep2p.protocols.capture.condition import ChannelTrouble
+lazy from dep2p.node.delivery.service import NodeWideParts, ReliableDelivery
+lazy from dep2p.node.delivery.topic_service import DeliveryTopics
+lazy from dep2p.node.history.capture.service import Captures
+lazy from dep2p.node.history.retained.service import RetainedValues
+lazy from dep2p.node.messaging.member_services import MemberServices
+lazy from dep2p.node.pubsub.gathers import TopicGathers
+lazy from dep2p.node.pubsub.missed_messages import MissedMessages
+lazy from dep2p.node.pubsub.topic_groups import TopicGroups
+lazy from dep2p.node.pubsub.topic_readers import TopicReaders
+lazy from dep2p.node.tracing.clock_sync import Clocks
+lazy from dep2p.node.tracing.realm_traces import RealmTraces
+lazy from dep2p.node.wiring.network_reports import NetworkReports
+lazy from dep2p.node.wiring.queue_names import QueueNames
+lazy from dep2p.protocols.capture.condition import ChannelTrouble
 
 OutboxKind = Literal["auto", "memory", "disk"]
 """The place of reliable messages that wait: "auto" is on disk when there is a data directory."""
@@ -218,20 +216,6 @@ class NodeServices:
 
     def of_realm(self, parts: RealmParts) -> RealmServices:
         """Make the services of a realm that the node is joining. Most are loaded with the first realm."""
-        from dep2p.node.delivery.service import NodeWideParts, ReliableDelivery
-        from dep2p.node.delivery.topic_service import DeliveryTopics
-        from dep2p.node.history.capture.service import Captures
-        from dep2p.node.history.retained.service import RetainedValues
-        from dep2p.node.messaging.member_services import MemberServices
-        from dep2p.node.pubsub.gathers import TopicGathers
-        from dep2p.node.pubsub.missed_messages import MissedMessages
-        from dep2p.node.pubsub.topic_groups import TopicGroups
-        from dep2p.node.pubsub.topic_readers import TopicReaders
-        from dep2p.node.tracing.clock_sync import Clocks
-        from dep2p.node.tracing.realm_traces import RealmTraces
-        from dep2p.node.wiring.network_reports import NetworkReports
-        from dep2p.node.wiring.queue_names import QueueNames
-
         realm_id = parts.realm.realm_id
 
         def follow_removals() -> None:

@@ -25,6 +25,7 @@ from dep2p.node.sessions.service import (
 )
 from dep2p.node.wiring.services import RealmServices
 from dep2p.protocols.sessions.options import SessionOptions
+lazy from dep2p.node.wiring.until_denied import until_denied
 
 
 class HasServices(Protocol):
@@ -87,8 +88,6 @@ class Sessions:
         Leaving the block ends the sessions that are still open. Raises ``ValueError`` when the name is taken,
         NotInRealmError, and AccessDeniedError when this node is removed.
         """
-        from dep2p.node.wiring.until_denied import until_denied
-
         send, receive = trio.open_memory_channel[Session](math.inf)  # `Limits.sessions_max` bounds them
         taken: dict[Session, None] = {}
 

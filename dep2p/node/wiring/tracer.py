@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Protocol, Unpack
+from typing import Final, Protocol, Unpack
 
 import trio
 from msgspec import Struct
@@ -47,12 +47,11 @@ from dep2p.traces import schema
 from dep2p.traces.schema import SCHEMA_VERSION as V
 from dep2p.traces.schema import Depth
 from dep2p.types import PeerId
-
-if TYPE_CHECKING:
-    from dep2p.node.delivery.service import ReliableDelivery
-    from dep2p.node.tracing.file_writer import TraceFiles
-    from dep2p.node.tracing.periodic import PeriodicEvents
-    from dep2p.protocols.timing.clock_sync import ClockExchange
+lazy from dep2p.calls.trace_collector.collector import CollectorNode, collect
+lazy from dep2p.node.delivery.service import ReliableDelivery
+lazy from dep2p.node.tracing.file_writer import TraceFiles
+lazy from dep2p.node.tracing.periodic import PeriodicEvents
+lazy from dep2p.protocols.timing.clock_sync import ClockExchange
 
 logger: logging.Logger = logging.getLogger("dep2p.tracing")
 
@@ -277,8 +276,6 @@ class Tracer:
         was collected from each member. Raises TraceError if the destination cannot be written, CollectorTakenError,
         NotInRealmError.
         """
-        from dep2p.calls.trace_collector.collector import CollectorNode, collect  # it loads anyio
-
         members = self._sources.members
 
         async def peers() -> list[PeerId]:
@@ -299,8 +296,6 @@ class Tracer:
     # Work
 
     async def _work(self, run: _TraceRun, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        from dep2p.node.tracing.periodic import PeriodicEvents
-
         periodic = PeriodicEvents(self.log)
         try:
             with run.scope:

@@ -11,7 +11,7 @@ import socket
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import psycopg
 from psycopg.abc import PQGen
@@ -38,8 +38,6 @@ _PATIENCE: Final = ServerPatience(
 _END_WAIT: Final = "select pg_terminate_backend(pid) from pg_stat_activity where pid = %s and wait_event = 'SyncRep'"
 _STANDBYS: Final = re.compile(r"\s*(?:any|first)?\s*(\d+)\s*\(", re.IGNORECASE)
 
-T = TypeVar("T")
-
 
 class _WatchedConnection(psycopg.Connection[TupleRow]):
     """A connection with a timeout for each statement.
@@ -52,10 +50,10 @@ class _WatchedConnection(psycopg.Connection[TupleRow]):
     timeout_s: float = TIMEOUT_S
     timeline = 0
 
-    def wait(self, gen: PQGen[T], *arguments: Any, **named: Any) -> T:
+    def wait[T](self, gen: PQGen[T], *arguments: Any, **named: Any) -> T:
         return super().wait(self._watched(gen), *arguments, **named)
 
-    def _watched(self, gen: PQGen[T]) -> PQGen[T]:
+    def _watched[T](self, gen: PQGen[T]) -> PQGen[T]:
         began_s = asked_s = time.monotonic()
         try:
             wanted = next(gen)

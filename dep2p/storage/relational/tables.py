@@ -1,7 +1,7 @@
 """Reads and writes the tables of queues. The caller holds the lease, and the transaction of a write."""
 
 import itertools
-from typing import Final, Generic, LiteralString
+from typing import Final, LiteralString
 
 from dep2p.protocols.queues.range_set import Ranges, joined
 from dep2p.protocols.queues.records import (
@@ -16,14 +16,14 @@ from dep2p.protocols.queues.records import (
 from dep2p.storage.compression import PackedRow
 from dep2p.storage.damage import ServerRows
 from dep2p.storage.queue_store import GAPS_CHANNEL
-from dep2p.storage.relational.dialect import Db, SqlDialect, Values
+from dep2p.storage.relational.dialect import SqlDialect, StoreConnection, Values
 
 _TRIM_ROWS: Final = 4_000
 """Messages removed from the log in one commit; more of them go with later ones, so that no commit stalls."""
 _MESSAGES: Final = "select partition, seq, meta, body, size from {s}.messages where partition = %s"
 
 
-class QueueTables(Generic[Db]):
+class QueueTables[Db: StoreConnection]:
     """The statements of a store. Every method blocks, and raises the errors of the driver."""
 
     def __init__(self, sql: SqlDialect[Db], rows: ServerRows) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing
 from itertools import islice, takewhile
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 from dep2p.base.files.checksums import row_sum
 from dep2p.errors import StoreError
@@ -43,8 +43,6 @@ from dep2p.storage.sqlite.segments import (
 )
 from dep2p.storage.sqlite.sound_rows import MissingRows, RowWalk, of_partition
 
-T = TypeVar("T")
-
 _BODY_BYTES: Final = 1 << 20
 _ROW_BYTES: Final = 4 << 20
 """The bodies of a block, and the rows that it replaces, have at most these bytes. Every read decodes a whole block."""
@@ -61,7 +59,7 @@ class HistoryFile(Protocol):
 
     path: Path
 
-    def past_damage(self, call: Callable[[], T]) -> T: ...
+    def past_damage[T](self, call: Callable[[], T]) -> T: ...
 
     def salvage_if_damaged(self, table: str) -> None: ...
 

@@ -10,7 +10,7 @@ import sqlite3
 import sys
 from collections.abc import Callable, Generator
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from dep2p.base.system.files import open_descriptor, where_supported, write_at
 from dep2p.errors import StoreError, StoreFullError
@@ -20,8 +20,6 @@ from dep2p.storage.sqlite.wal import empty_log, log_of, spared_log
 RESERVE_BYTES: Final = 2_097_152
 """Bytes in the file, and as many in its log."""
 _ROW_BYTES: Final = 262_144
-
-T = TypeVar("T")
 
 
 class Reserve:
@@ -64,7 +62,7 @@ class Reserve:
         self.is_whole = not self._size_bytes
         self.fill()
 
-    def with_room(self, commit: Callable[[], T], *, may_spend: bool) -> T:
+    def with_room[T](self, commit: Callable[[], T], *, may_spend: bool) -> T:
         """Run a transaction that calls `cover`. On a full disk, restart the log, and then spend the reserve in parts.
 
         Raises StoreError.

@@ -29,7 +29,7 @@ from functools import partial
 from itertools import chain, groupby, islice
 from operator import attrgetter
 from pathlib import Path
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 from dep2p.base.files.checksums import row_sum
 from dep2p.base.seams import time
@@ -82,7 +82,6 @@ from dep2p.storage.sqlite.tally import Tally
 from dep2p.storage.sqlite.uncounted import COMMITS_MAX, Uncounted, find_uncounted
 from dep2p.storage.sqlite.wal import log_of
 
-T = TypeVar("T")
 Sync = Literal["always", "interval", "never"]
 """When a commit is on disk: before it returns; at most ``SYNC_INTERVAL_S`` later; or when the system decides."""
 
@@ -247,7 +246,7 @@ class SqliteStore:
 
     # Damaged pages
 
-    def past_damage(self, call: Callable[[], T]) -> T:
+    def past_damage[T](self, call: Callable[[], T]) -> T:
         """Make a call, and make it again if it fails at damaged pages that can be left behind. Raises StoreError."""
         while True:
             passed = self._removal.undeletable
@@ -654,7 +653,7 @@ class SqliteStore:
         except sqlite3.Error as error:
             raise explain(self.path, error) from error
 
-    def _step_with_room(self, write: Callable[[sqlite3.Connection], T], *, may_spend: bool) -> T:
+    def _step_with_room[T](self, write: Callable[[sqlite3.Connection], T], *, may_spend: bool) -> T:
         def count_and_write(db: sqlite3.Connection) -> T:
             for partition, each in self._uncounted.items():
                 self._number(db, partition, each.last_seq, self._trimmed.get(partition, 0), each.items, each.body_bytes)
@@ -665,7 +664,7 @@ class SqliteStore:
         self._uncounted = {}
         return result
 
-    def _step(self, write: Callable[[sqlite3.Connection], T], *, keep: bool) -> T:
+    def _step[T](self, write: Callable[[sqlite3.Connection], T], *, keep: bool) -> T:
         db = self._open_db
         try:
             db.execute("begin immediate")

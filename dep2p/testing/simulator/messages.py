@@ -8,6 +8,9 @@ from dep2p.gossipsub.codecs.interface import Codec
 from dep2p.gossipsub.params import GossipParams
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.signing.policy import Compose
+lazy from dep2p.gossipsub.codecs.libp2p import Libp2pCodec
+lazy from dep2p.gossipsub.codecs.realm import RealmCodec
+lazy from dep2p.gossipsub.messages.message_id import go_id
 
 GOOD_SIGNATURE: Final = b"\x01" * 64
 FORGED_SIGNATURE: Final = b"\xff" * 64
@@ -53,10 +56,5 @@ def _make_codec(wire: WireName, params: GossipParams, author: bytes, signature: 
 
     # Imported only when wanted: they load libraries of cryptography.
     if wire == "realm":
-        from dep2p.gossipsub.codecs.realm import RealmCodec
-
         return RealmCodec(author, sign, bytes(32), params)
-    from dep2p.gossipsub.codecs.libp2p import Libp2pCodec
-    from dep2p.gossipsub.messages.message_id import go_id
-
     return Libp2pCodec(author, sign, go_id, params)

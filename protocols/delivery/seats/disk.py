@@ -15,10 +15,8 @@ from collections.abc import Mapping
 from functools import partial
 from itertools import repeat, takewhile
 from operator import attrgetter
-from typing import Generic
 
 from dep2p.protocols.delivery.seats.parts import (
-    C,
     FilterLog,
     OpenMessage,
     Seat,
@@ -32,7 +30,7 @@ from dep2p.protocols.delivery.seats.position import SeatPosition
 from dep2p.protocols.delivery.seats.states import SeatState
 
 
-class SeatDisk(Generic[C]):
+class SeatDisk[C]:
     """Collects what has changed in a `SeatTable`, whose ``logs`` and ``open`` it reads."""
 
     def __init__(self, logs: Mapping[str, FilterLog[C]], open_messages: Mapping[bytes, OpenMessage[C]]) -> None:
@@ -118,7 +116,7 @@ class SeatDisk(Generic[C]):
                 assert not (must_be_stored and offset >= log.stored_end and log.is_owed(offset))
 
 
-def _stored_log(log: FilterLog[C], *, is_empty: bool) -> StoredLog:
+def _stored_log[C](log: FilterLog[C], *, is_empty: bool) -> StoredLog:
     """Return a log's stored form. Without stored messages it has no offsets, so that reading on needs no write."""
     if is_empty and not (log.by_state[SeatState.RESTING] or any(map(attrgetter("gap"), log.seats))):
         # The usual case is built without a loop over the seats, of which a gateway has thousands.
@@ -131,13 +129,13 @@ def _stored_log(log: FilterLog[C], *, is_empty: bool) -> StoredLog:
     return StoredLog([_stored_seat(each, end) for each in log.seats], "" if is_empty else log.key, end)
 
 
-def _stored_seat(seat: Seat[C], end: int) -> StoredSeat:
+def _stored_seat[C](seat: Seat[C], end: int) -> StoredSeat:
     is_lent = seat.state is SeatState.LENT
     buffered_end = min(end, max(seat.buffered_end, seat.given_end)) if seat.given_end else 0
     rest = seat.rests_since_s, seat.was_brief and seat.state is SeatState.RESTING
     return StoredSeat(seat.owner, seat.position.until(end), seat.gap, seat.serial, is_lent, buffered_end, *rest)
 
 
-def _stored_message(message: OpenMessage[C]) -> StoredOpenMessage:
+def _stored_message[C](message: OpenMessage[C]) -> StoredOpenMessage:
     places = [(log.key, offset) for log, offset in message.places if offset < log.stored_end]
     return StoredOpenMessage(message.deadline_s, places, message.outcome)

@@ -20,10 +20,10 @@ import math
 from collections.abc import Iterable, Iterator
 from heapq import heappop, heappush
 from itertools import islice, takewhile
-from typing import Final, Generic
+from typing import Final
 
 from dep2p.base.restart_times import DEPLOY_S, REST_S, RETURN_S, SHUTDOWN_S
-from dep2p.protocols.delivery.seats.parts import AlikeSeats, C, Seat
+from dep2p.protocols.delivery.seats.parts import AlikeSeats, Seat
 from dep2p.protocols.delivery.seats.states import SeatEvent, SeatState
 from dep2p.protocols.delivery.seats.table import SeatTable
 
@@ -31,7 +31,7 @@ _RESTING_MAX: Final = 1_024
 """Beyond this many resting seats, the oldest rests end early. A gateway may leave thousands of topics in an hour."""
 
 
-class SeatLifetimes(Generic[C]):
+class SeatLifetimes[C]:
     """The deadlines of a table's seats. Report each change of a seat, and act on the seats that have `expired`."""
 
     def __init__(self, table: SeatTable[C]) -> None:
@@ -144,7 +144,7 @@ class SeatLifetimes(Generic[C]):
         return SeatEvent.REST if is_wanted else SeatEvent.DROP
 
 
-def _of_program(seat: Seat[C], *states: SeatState) -> list[AlikeSeats[C]]:
+def _of_program[C](seat: Seat[C], *states: SeatState) -> list[AlikeSeats[C]]:
     """Return the seats in these states that have the same filter and program name. Scripts have none in common."""
     alike = [] if seat.owner.is_script else seat.log.alike(*states)
     return [each for each in alike if each.first.owner.name == seat.owner.name and not each.first.owner.is_script]

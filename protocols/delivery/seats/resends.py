@@ -18,32 +18,32 @@ Each is infinite until then, but a seat that takes over a backlog inherits its `
 
 from collections.abc import Iterable, Sequence
 
-from dep2p.protocols.delivery.seats.parts import C, OpenMessage, Seat
+from dep2p.protocols.delivery.seats.parts import OpenMessage, Seat
 from dep2p.protocols.delivery.seats.states import SeatState
 
 
-def is_owed(message: OpenMessage[C], seat: Seat[C]) -> bool:
+def is_owed[C](message: OpenMessage[C], seat: Seat[C]) -> bool:
     """Whether a message is in a seat's backlog, at any of its offsets."""
     return any(log is seat.log and seat.position.owes(offset) for log, offset in message.places)
 
 
-def seats_owed(message: OpenMessage[C]) -> list[Seat[C]]:
+def seats_owed[C](message: OpenMessage[C]) -> list[Seat[C]]:
     """Return the seats that have a message in their backlogs, and whose programs are running or expected."""
     owed = (seat for log, offset in message.places for seat in log.seats if seat.position.owes(offset))
     return [seat for seat in owed if seat.state is not SeatState.RESTING]
 
 
-def skips(seat: Seat[C], owed: Sequence[Seat[C]]) -> bool:
+def skips[C](seat: Seat[C], owed: Sequence[Seat[C]]) -> bool:
     """Whether a seat leaves a resent message to the seats that are ``owed`` it."""
     return bool(owed) and all(_leaves_backlog_to(seat, each) for each in owed)
 
 
-def takes(seat: Seat[C], message: OpenMessage[C], owed: Sequence[Seat[C]]) -> bool:
+def takes[C](seat: Seat[C], message: OpenMessage[C], owed: Sequence[Seat[C]]) -> bool:
     """Whether a resent message enters a seat, which neither has it already nor skips it."""
     return not (is_owed(message, seat) or skips(seat, owed))
 
 
-def may_be_skipped(seat: Seat[C], seats: Iterable[Seat[C]]) -> bool:
+def may_be_skipped[C](seat: Seat[C], seats: Iterable[Seat[C]]) -> bool:
     """Whether one of ``seats`` may have skipped the backlog of ``seat``.
 
     It is always true for a script, so that a capture or an MQTT session gets to acknowledge what the script has left.
@@ -51,7 +51,7 @@ def may_be_skipped(seat: Seat[C], seats: Iterable[Seat[C]]) -> bool:
     return seat.owner.is_script or any(_leaves_backlog_to(each, seat) for each in seats)
 
 
-def _leaves_backlog_to(seat: Seat[C], other: Seat[C]) -> bool:
+def _leaves_backlog_to[C](seat: Seat[C], other: Seat[C]) -> bool:
     """Whether ``seat`` is a script's, or is another program's that had a message before ``other`` ended."""
     ran_beside = seat.began_era <= other.ended_era  # always true while the other still runs
     return seat.owner.is_script or (ran_beside and seat.owner.name != other.owner.name)

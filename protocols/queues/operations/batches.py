@@ -1,6 +1,6 @@
 """Requests about a member's batches of jobs with results. Pure."""
 
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 from msgspec import Meta, Struct, field
 
@@ -20,8 +20,6 @@ OUTCOMES_MAX: Final = 2_048
 """The outcomes that one shard puts into a reply."""
 FAILING_MAX: Final = 100
 """The failing jobs that a reply lists."""
-
-_Reply = TypeVar("_Reply", bound=AdminReply)
 
 
 class EndedJob(Struct, frozen=True, omit_defaults=True, gc=False):
@@ -84,7 +82,7 @@ class BatchForgotten(AdminReply, frozen=True, kw_only=True):
     was_known: bool = False
 
 
-class BatchRequest(QueueRequest[_Reply], frozen=True, kw_only=True):
+class BatchRequest[Reply: AdminReply](QueueRequest[Reply], frozen=True, kw_only=True):
     """A request about a batch of the requesting member."""
 
     batch: BatchName

@@ -22,6 +22,7 @@ from dep2p.protocols.realm.ledger.messages import (
 from dep2p.protocols.realm.ledger.state import RECENT_EPOCHS, RealmLedger
 from dep2p.protocols.realm.ledger.verdicts import ADMITTED
 from dep2p.types import PeerId
+lazy from dep2p.protocols.realm.ledger.excerpt import excerpt_of, key_proof
 
 SUBJECTS_MAX: Final = 512
 """Peers and names that a leaf follows. Beyond it, it keeps the half that it has used last, which holds a whole
@@ -125,8 +126,6 @@ class LeafLedger:
 
     def proved(self, link: LinkState, mac: bytes) -> None:
         """Check the peer's proof of the current key."""
-        from dep2p.protocols.realm.ledger.excerpt import key_proof
-
         key = self._keyring.current
         if key is not None and _is_subject(link.peer):
             self._peers[link.number].has_proved = hmac.compare_digest(mac, key_proof(key, link.peer, self._own))
@@ -162,8 +161,6 @@ class LeafLedger:
 
     def trim(self) -> None:
         """Follow every member of the excerpt, and drop what exceeds its bounds."""
-        from dep2p.protocols.realm.ledger.excerpt import excerpt_of
-
         ledger = self._ledger
         if ledger.version != self._version:
             # Members that came unasked are the first to go.

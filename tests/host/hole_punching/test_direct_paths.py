@@ -22,7 +22,6 @@ from dep2p.host.interface import ByteStream, NetworkChanged
 from dep2p.host.reachability.observations import _port_use
 from dep2p.identity import Identity
 from dep2p.node.realm.verified_connections import _dialed_addr
-from dep2p.protocols.hole_punching import targets
 from dep2p.protocols.hole_punching.messages import DCUTR, MESSAGE_BYTES_MAX, HolePunch, MessageType, decode, encode
 from dep2p.protocols.reachability.observed import Observation
 
@@ -64,8 +63,9 @@ def loopback_is_public(monkeypatch: pytest.MonkeyPatch) -> None:
         own = list(own)
         return tuple(addr for addr in addrs if addr and addr not in own and "/p2p-circuit" not in addr)
 
-    monkeypatch.setattr(targets, "is_punchable", is_punchable)
-    monkeypatch.setattr(targets, "punch_targets", punch_targets)
+    for module in ("dep2p.host.hole_punching.service", "dep2p.protocols.hole_punching.targets"):
+        monkeypatch.setattr(f"{module}.is_punchable", is_punchable)
+        monkeypatch.setattr(f"{module}.punch_targets", punch_targets)
 
 
 @pytest.fixture

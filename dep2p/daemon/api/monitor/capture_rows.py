@@ -1,13 +1,11 @@
 """The rows of the tables ``captures`` and ``readers``."""
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from dep2p.control.monitor import CaptureRow, NamedReaderRow
 from dep2p.daemon.api.context import Control
-
-if TYPE_CHECKING:
-    from dep2p.protocols.queues.queue import Queue
+lazy from dep2p.protocols.queues.queue import Queue
+lazy from dep2p.protocols.queues.read_marks import reader_lags
 
 
 def capture_row(control: Control, realm: str, queue: "Queue", names: Mapping[str, str]) -> CaptureRow:
@@ -33,8 +31,6 @@ def capture_row(control: Control, realm: str, queue: "Queue", names: Mapping[str
 
 def reader_rows(control: Control, realm: str, queue: "Queue", names: Mapping[str, str]) -> list[NamedReaderRow]:
     """List the durable names of a loaded queue, and the jobs that read it by offset."""
-    from dep2p.protocols.queues.read_marks import reader_lags
-
     engine = control.node.queue_store.engine
     assert engine is not None
     lags = control.node.services(queue.namespace).captures.durable_lags() if queue.options.capture else []

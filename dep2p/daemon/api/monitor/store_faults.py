@@ -1,11 +1,9 @@
 """The stores that fail now, for `dep2p status`, `dep2p check` and ``/readyz``."""
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from dep2p.storage.kinds import DELIVERY_STORE, MQTT_STORE, QUEUE_STORE, STORE_KINDS
-
-if TYPE_CHECKING:
-    from dep2p.daemon.api.context import Control
+lazy from dep2p.daemon.api.context import Control
 
 
 class StoreFault(NamedTuple):

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 from weakref import WeakValueDictionary
 
 import trio
@@ -23,7 +23,7 @@ from dep2p.daemon.problems import Problem
 from dep2p.errors import Dep2pError, ProtocolError, StoreError, StoreFullError
 from dep2p.node.queues.public.queues import Queues
 from dep2p.node.queues.service.realm_queues import RealmQueues
-from dep2p.protocols.queues.admin import AdminRequest, R
+from dep2p.protocols.queues.admin import AdminReply, AdminRequest
 from dep2p.protocols.queues.wire.frames import WireMessage
 
 _ABANDONED_S: Final = 86_400.0
@@ -32,7 +32,6 @@ _SWEEP_S: Final = 60.0
 _STEP_S: Final = 1.0
 _THREADS_MAX: Final = 16
 
-T = TypeVar("T")
 _Owner = tuple[str, str | None, str | None]
 """The queue, realm and peer that a call names."""
 
@@ -88,7 +87,7 @@ class StageFiles:
         """Publish for about a second, and return `StageProgress.published`. Also raises the errors of a publish."""
         queue = owner[0]
 
-        def ask(request: AdminRequest[R]) -> R:
+        def ask[R: AdminReply](request: AdminRequest[R]) -> R:
             return on_loop(queues.ask, request)
 
         def destinations(messages: Sequence[WireMessage], is_stale: bool) -> list[str]:
@@ -106,7 +105,7 @@ class StageFiles:
         """The name depends on the queue, so a token reaches only the rows of queues to which it may publish."""
         return self._folder / f"{hashlib.sha256(f'{stage!r} {owner}'.encode()).hexdigest()[:32]}.sqlite"
 
-    async def _with_file(self, path: Path, work: Callable[[Path], T]) -> T:
+    async def _with_file[T](self, path: Path, work: Callable[[Path], T]) -> T:
         lock = self._locks.setdefault(path, trio.Lock())
         async with lock:
             try:

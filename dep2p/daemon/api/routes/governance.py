@@ -30,6 +30,8 @@ from dep2p.node.realm.ledger.governance import Governance
 from dep2p.protocols.realm.ledger.terms import INVITE_LIFE_S, InviteTerms, MemberTerms
 from dep2p.protocols.rights.right_set import RightSet
 from dep2p.protocols.rights.roles import Role
+lazy from dep2p.node.wiring.queue_holdings import HoldingsSearch
+lazy from dep2p.protocols.realm.ledger.proposal import AuthorityProposal
 
 
 async def ledger(control: Control, request: HttpRequest) -> Reply:
@@ -46,8 +48,6 @@ async def remove(control: Control, request: HttpRequest) -> Reply:
 
 async def holdings(control: Control, request: HttpRequest) -> Reply:
     """List the shards, queues and only copies of captures that a member's removal would cut off."""
-    from dep2p.node.wiring.queue_holdings import HoldingsSearch
-
     realm, queues = path_text(request, "realm"), control.node.queues
     (joined,) = control.node.joined_realms(realm)
     search = HoldingsSearch(
@@ -102,8 +102,6 @@ async def propose(control: Control, request: HttpRequest) -> Reply:
 
 async def replace_authority(control: Control, request: HttpRequest) -> Reply:
     """Apply a signed proposal."""
-    from dep2p.protocols.realm.ledger.proposal import AuthorityProposal
-
     call = await read_call(request, control.bounds, ReplaceAuthority)
     return await _governance(control, request).replace_authority(AuthorityProposal.parse(call.proposal))
 

@@ -3,7 +3,7 @@
 import re
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
@@ -22,19 +22,17 @@ from dep2p.daemon.tokens import IssuedToken
 from dep2p.errors import AccessDeniedError
 from dep2p.node.wiring.queue_store import load_queue_modules
 from dep2p.protocols.rights.right_set import RightKind
-
-if TYPE_CHECKING:
-    from dep2p.control.monitor import MonitorQuery
-    from dep2p.daemon.api.monitor.service import NodeMonitor
-
+lazy from dep2p.control.monitor import ROWS_MAX
+lazy from dep2p.daemon.api.monitor.feeds import SAMPLE_INTERVAL_S, ServerSentEvents, topic_samples
+lazy from dep2p.daemon.api.monitor.live_topics import REPORT_INTERVAL_S, live_topics
+lazy from dep2p.daemon.api.monitor.service import INTERVAL_S, NodeMonitor
+lazy from dep2p.daemon.api.monitor.spread import spread_of
 
 _monitors: Final = trio.lowlevel.RunVar[dict[Control, "NodeMonitor"]]("dep2p.monitors")
 
 
 async def _monitor(control: Control) -> "NodeMonitor":
     await load_queue_modules()
-    from dep2p.daemon.api.monitor.service import NodeMonitor
-
     _monitors.set(monitors := _monitors.get({}))
     if control not in monitors:
         monitors[control] = NodeMonitor(control)
@@ -42,8 +40,6 @@ async def _monitor(control: Control) -> "NodeMonitor":
 
 
 def _query(request: HttpRequest) -> "MonitorQuery":
-    from dep2p.control.monitor import ROWS_MAX, MonitorQuery
-
     query = query_fields(request)
     fields = query.given("table", "realm", "subject", "filter", "sort")
     fields["offset"] = query.integer_text("offset", 0, low=0, high=10**9)
@@ -64,17 +60,12 @@ async def view(control: Control, request: HttpRequest) -> ASGIApp:
 async def views(control: Control, request: HttpRequest) -> ASGIApp:
     """Send a view now, and another every two seconds."""
     monitor = await _monitor(control)
-    from dep2p.daemon.api.monitor.feeds import ServerSentEvents
-    from dep2p.daemon.api.monitor.service import INTERVAL_S
-
     next_view = partial(monitor.view, _query(request), hides_texts=request.scope.get(HIDES_PAYLOADS, False))
     return ServerSentEvents(control.subscriptions, nullcontext(next_view), INTERVAL_S)
 
 
 async def samples(control: Control, request: HttpRequest) -> ASGIApp:
     """Join a topic or a pattern, and send its newest messages twice a second."""
-    from dep2p.daemon.api.monitor.feeds import SAMPLE_INTERVAL_S, ServerSentEvents, topic_samples
-
     query = query_fields(request)
     realm, public = query.optional_text("realm"), query.choice("public", ("0", "1")) == "1"
     if public and realm is not None:
@@ -86,9 +77,6 @@ async def samples(control: Control, request: HttpRequest) -> ASGIApp:
 
 async def topic_reports(control: Control, request: HttpRequest) -> ASGIApp:
     """Send each second the count and last value of each topic that the node receives, or of a pattern that it joins."""
-    from dep2p.daemon.api.monitor.feeds import ServerSentEvents
-    from dep2p.daemon.api.monitor.live_topics import REPORT_INTERVAL_S, live_topics
-
     query = query_fields(request)
     realm, pattern = query.optional_text("realm"), query.optional_text("pattern")
     control.lifecycle.require_running()
@@ -97,8 +85,6 @@ async def topic_reports(control: Control, request: HttpRequest) -> ASGIApp:
 
 async def spread(control: Control, request: HttpRequest) -> ASGIApp:
     """Ask the members when they received a topic message."""
-    from dep2p.daemon.api.monitor.spread import spread_of
-
     query = query_fields(request)
     realm, text = query.optional_text("realm"), path_text(request, "message")
     if not re.fullmatch("(?:[0-9a-f]{2}){1,128}", text):

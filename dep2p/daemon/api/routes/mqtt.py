@@ -8,6 +8,7 @@ from dep2p.daemon.api.route_types import returns, takes
 from dep2p.daemon.api.routing import ApiRoute
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import Problem, json_response
+lazy from dep2p.protocols.mqtt.bridge import BRIDGE_LOGIN
 
 
 async def list_clients(control: Control, request: HttpRequest) -> ASGIApp:
@@ -21,8 +22,6 @@ async def list_clients(control: Control, request: HttpRequest) -> ASGIApp:
 
 async def end_session(control: Control, request: HttpRequest) -> ASGIApp:
     """End an MQTT session and its connection, and record its waiting messages as lost."""
-    from dep2p.protocols.mqtt.bridge import BRIDGE_LOGIN  # a daemon without a listener loads no broker
-
     call = await read_call(request, control.bounds, EndMqttSession)
     if control.mqtt is None or (site := control.mqtt.site) is None:
         raise Problem("D5150", "this daemon serves no MQTT clients now")

@@ -37,6 +37,8 @@ from dep2p.daemon.asgi import ASGIApp, HttpRequest, HttpResponse
 from dep2p.daemon.problems import json_response
 from dep2p.node.wiring.queue_store import load_queue_modules
 from dep2p.protocols.rights.right_set import RightKind
+lazy from dep2p.daemon.api.metrics.collector import CONTENT_TYPE, render
+lazy from dep2p.daemon.api.monitor.member_health import health_rows
 
 _QUOTAS_SHOWN: Final = 16
 """Members whose quotas `status` shows."""
@@ -76,9 +78,6 @@ def _store_problems(control: Control) -> list[str]:
 async def metrics(control: Control, _request: HttpRequest) -> ASGIApp:
     """Return the metrics in Prometheus' text format."""
     await import_in_thread("dep2p.daemon.api.metrics.collector")  # loads prometheus-client, at the first scrape
-    from dep2p.daemon.api.metrics.collector import CONTENT_TYPE, render
-    from dep2p.daemon.api.monitor.member_health import health_rows
-
     await load_queue_modules()
     if (engine := control.node.queues.ownership.engine_if_here) is not None:
         await engine.figures.refresh()

@@ -1,7 +1,6 @@
 """Names the services of a realm that a new publish needs."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
@@ -16,9 +15,7 @@ from dep2p.node.delivery.programs.intake import ProgramIntake
 from dep2p.node.history.capture.service import Captures
 from dep2p.node.pubsub.service import PubSub
 from dep2p.types import PeerId
-
-if TYPE_CHECKING:
-    from dep2p.node.delivery.absent.spare_copies import SpareCopies
+lazy from dep2p.node.delivery.absent.spare_copies import SpareCopies
 
 
 class PublisherParts(Struct, frozen=True):

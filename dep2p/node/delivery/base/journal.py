@@ -29,6 +29,7 @@ from dep2p.storage.delivery_store import (
 from dep2p.storage.group_commit import GroupCommit
 from dep2p.storage.health import StoreHealth
 from dep2p.storage.losses import OnLoss, log_loss
+lazy from dep2p.storage.sqlite.live_copy import stage_copy
 
 logger: logging.Logger = logging.getLogger("dep2p.delivery")
 
@@ -268,8 +269,6 @@ class Journal:
         """Return a copy of the store as an open file without a name. Raises StoreError."""
         if not isinstance(self.store, SqliteDeliveryStore):
             raise StoreError("the outbox is in memory, so it has no backup")
-        from dep2p.storage.sqlite.live_copy import stage_copy
-
         return await stage_copy(self.store, self._commits.read_in_steps)
 
     def _changed(self, *, is_lazy: bool = False) -> DeliveryBatch:

@@ -15,6 +15,7 @@ from dep2p.node.messaging.service import Messaging
 from dep2p.protocols.delivery.job_rules import JobOffer
 from dep2p.protocols.messaging.incoming import Request
 from dep2p.types import PeerId
+lazy from dep2p.node.delivery.jobs.moves import JobMoves
 
 OFFER_REQUEST: Final = "$dep2p/jobs"
 _ANSWER_S: Final = 10.0
@@ -61,6 +62,4 @@ class JobOffers:
         return msgspec.msgpack.encode(await self._take_back(request.peer, offer))
 
     async def _take_back(self, peer: PeerId, offer: JobOffer) -> list[int]:
-        from dep2p.node.delivery.jobs.moves import JobMoves  # a node without groups never loads it
-
         return await JobMoves(self._log, self._known, self._lanes).take_back(peer, offer)

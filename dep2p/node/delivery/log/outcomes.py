@@ -42,6 +42,7 @@ from dep2p.protocols.delivery.lanes import (
 from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.protocols.delivery.records import NOT_CAPTURED, PASSED_ON
 from dep2p.protocols.delivery.states import ENDS, DeliveryState
+lazy from dep2p.node.delivery.trace_events import trace_hold, trace_pooled
 
 DROPPED: Final = "dropped by request"
 _MISSED_BY_SLEEPER: Final = "messages_left_to_gap"
@@ -78,8 +79,6 @@ class LogOutcomes:
         if self.watchers:
             self.notify_watchers(receipt, DeliveryState.CREATED)
         if self._context.trace_log is not None and owner_named(receipt.peer) is ReaderPool.ABSENT:
-            from dep2p.node.delivery.trace_events import trace_pooled
-
             trace_pooled(self._context.trace_log, receipt, self._context.realm_id)
 
     def acknowledged(self, lane: PeerSender, receipts: list[Receipt]) -> None:
@@ -196,8 +195,6 @@ class LogOutcomes:
         for watcher in () if message.lane in UNAWAITED_LANES else self.watchers:
             watcher.record(message, state, self._context.realm_id)
         if self._context.trace_log is not None and message.lane in PARCEL_LANES:
-            from dep2p.node.delivery.trace_events import trace_hold
-
             trace_hold(self._context.trace_log, message, state, self._context.realm_id)
 
 

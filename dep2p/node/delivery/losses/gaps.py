@@ -22,6 +22,7 @@ from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.protocols.delivery.wire import NUMBER_MAX
 from dep2p.storage.losses import DropRecorder, OnLoss
 from dep2p.types import PeerId, Rng
+lazy from dep2p.protocols.delivery.readers.rows import is_share_key
 
 _NOTE: Final = "gaps "
 _REPORT_NOTE: Final = "gap report "
@@ -47,8 +48,6 @@ def makes_gap(message: Receipt | LostMessage) -> bool:
         return False
     if message.head:
         return True
-    from dep2p.protocols.delivery.readers.rows import is_share_key
-
     record = decode_topic_record(message.body)
     return record.purpose is not CopyPurpose.ONLY_CAPTURES and not is_share_key(record.group or b"")
 

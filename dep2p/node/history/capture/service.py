@@ -8,12 +8,12 @@ import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field
 from functools import cached_property, lru_cache, partial
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
+lazy import shlex
 
 import trio
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from dep2p.base.concurrency.contained import run_contained
@@ -61,7 +61,6 @@ from dep2p.protocols.capture.wire import (
     ReadLog,
     RetryBegun,
     RetryFailed,
-    S,
     Save,
     TakeOver,
     decode,
@@ -80,23 +79,25 @@ from dep2p.protocols.rights.right_set import RightKind, RightSet, denial_text
 from dep2p.storage.losses import OnLoss
 from dep2p.topic_types import CatchUp
 from dep2p.types import PeerId, peer_id_from_bytes
-
-if TYPE_CHECKING:
-    from dep2p.node.history.capture.channels.channel_heir import ChannelHeir
-    from dep2p.node.history.capture.channels.channel_shadows import ChannelShadows
-    from dep2p.node.history.capture.positions.durable_lags import DurableLag
-    from dep2p.node.history.capture.positions.saved_positions import PositionNote, PositionOwner
-    from dep2p.node.history.capture.reading.reader import Reader
-    from dep2p.node.history.capture.reading.verified import VerifiedMessages
-    from dep2p.node.history.capture.recording.history import History
-    from dep2p.node.history.capture.recording.recorder import Recorder
-    from dep2p.node.history.capture.repairing.channel_order import ChannelOrders
-    from dep2p.node.history.capture.repairing.repair import Repair
-    from dep2p.node.queues.broker.engine import QueueEngine
-    from dep2p.node.queues.broker.interfaces import CaptureHost, DurableNameAdmin
-    from dep2p.protocols.queues.admin import CopyInfo
-    from dep2p.protocols.queues.aging.retention import ShortHistory
-    from dep2p.protocols.queues.queue import Queue
+lazy from dep2p.node.history.capture.channels.channel_heir import ChannelHeir
+lazy from dep2p.node.history.capture.channels.channel_shadows import ChannelShadows, CopyMembers
+lazy from dep2p.node.history.capture.index.index_file import IndexFile
+lazy from dep2p.node.history.capture.positions.durable_lags import DurableLag
+lazy from dep2p.node.history.capture.positions.retry_request import ask_for_retry
+lazy from dep2p.node.history.capture.positions.saved_positions import PositionNote, PositionOwner
+lazy from dep2p.node.history.capture.reading.context import ReaderContext
+lazy from dep2p.node.history.capture.reading.reader import Reader
+lazy from dep2p.node.history.capture.reading.verified import VerifiedMessages
+lazy from dep2p.node.history.capture.recording.history import History
+lazy from dep2p.node.history.capture.recording.recorder import Recorder
+lazy from dep2p.node.history.capture.repairing.channel_order import ChannelOrders
+lazy from dep2p.node.history.capture.repairing.missed_by_retention import MissedByRetention
+lazy from dep2p.node.history.capture.repairing.repair import Repair, RepairContext
+lazy from dep2p.node.queues.broker.engine import QueueEngine
+lazy from dep2p.node.queues.broker.interfaces import CaptureHost, DurableNameAdmin
+lazy from dep2p.protocols.queues.admin import CopyInfo
+lazy from dep2p.protocols.queues.aging.retention import ShortHistory
+lazy from dep2p.protocols.queues.queue import Queue
 
 _logger = logging.getLogger("dep2p.queues")
 
@@ -131,8 +132,7 @@ class QueueStoreOfNode(Protocol):
     def is_shared(self) -> bool: ...
 
 
-@dataclass(slots=True)
-class _Running:
+class _Running(Struct):
     """The components that serve one active capturing queue."""
 
     recorder: "Recorder"
@@ -186,8 +186,6 @@ class Captures:
 
     @cached_property
     def _verified(self) -> "VerifiedMessages":
-        from dep2p.node.history.capture.reading.verified import VerifiedMessages
-
         return VerifiedMessages()
 
     # Life
@@ -363,8 +361,6 @@ class Captures:
 
     async def retry_set_aside(self, name: str, durable: str, ids: Sequence[str] | None) -> int:
         """See `CaptureHost`."""
-        from dep2p.node.history.capture.positions.retry_request import ask_for_retry
-
         queue = self._running_queue(name)
         _, note, keys = self._running[queue].history.names.chosen(durable, ids)
         if keys:
@@ -442,15 +438,6 @@ class Captures:
             engine.changed()
 
     async def _start(self, queue: "Queue") -> None:
-        from dep2p.node.history.capture.channels.channel_heir import ChannelHeir
-        from dep2p.node.history.capture.channels.channel_shadows import ChannelShadows, CopyMembers
-        from dep2p.node.history.capture.index.index_file import IndexFile
-        from dep2p.node.history.capture.recording.history import History
-        from dep2p.node.history.capture.recording.recorder import Recorder
-        from dep2p.node.history.capture.repairing.channel_order import ChannelOrders
-        from dep2p.node.history.capture.repairing.missed_by_retention import MissedByRetention
-        from dep2p.node.history.capture.repairing.repair import Repair, RepairContext
-
         await self.look_up(queue.options.capture)
         engine = self._store.engine
         if engine is None or await engine.loaded(queue.namespace, queue.name) is not queue:
@@ -671,8 +658,6 @@ class Captures:
         return await self.ask(holder, passed_on, HandedOver)
 
     def _owner(self, peer: PeerId, queue: "Queue") -> "PositionOwner":
-        from dep2p.node.history.capture.positions.saved_positions import PositionOwner
-
         is_administrator = self._membership.rights.allows(peer, RightKind.QUEUE_ADMINISTER, queue.name)
         try:
             self._store.rights.require(self._realm_id, queue.name, peer, Right.ADMINISTER)
@@ -694,9 +679,6 @@ class Captures:
 
     def subscribe(self, topic: str, catch_up: CatchUp, buffer_items: int, buffer_bytes: int) -> Subscription:
         """Return a subscription that begins with history. Raises ``ValueError``, AccessDeniedError."""
-        from dep2p.node.history.capture.reading.context import ReaderContext
-        from dep2p.node.history.capture.reading.reader import Reader
-
         if has_wildcard(topic):
             pattern_tokens(topic)
         self._pubsub.require_subscribe(topic)
@@ -758,8 +740,6 @@ class Captures:
 
     def not_captured(self, topic: str) -> NotCapturedError:
         """Return the error for a topic or pattern that no capture includes."""
-        import shlex
-
         realm = self._membership.realm.name
         captures = self._captures(lambda pattern: includes(pattern, topic), with_lapsed=True)
         if lapsed := [peer for peer, _, _ in captures if self.is_lapsed(peer)]:
@@ -779,7 +759,7 @@ class Captures:
         """Return whether the member is connected, or reported as up."""
         return self._membership.topology.is_reachable(source.peer)
 
-    async def ask(self, source: CaptureSource, request: CaptureRequest, reply: type[S]) -> S:
+    async def ask[S: Struct](self, source: CaptureSource, request: CaptureRequest, reply: type[S]) -> S:
         """Send a request to a capturing member. Raises Dep2pError."""
         if source.peer == self.own:
             own = await self._perform(self.own, request)

@@ -5,11 +5,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple, Protocol, Self
 
 import trio
+from msgspec import Struct
 from msgspec.structs import replace
 
 from dep2p.errors import Dep2pError, ProtocolError
 from dep2p.gossipsub.rpc import RpcMessage
-from dep2p.protocols.capture.wire import LISTED_MAX, Capture, CaptureRequest, FindOvertaken, FoundSeqs, Page, ReadLog, S
+from dep2p.protocols.capture.wire import LISTED_MAX, Capture, CaptureRequest, FindOvertaken, FoundSeqs, Page, ReadLog
 from dep2p.types import PeerId
 
 _OTHERS_WAIT_S: Final = 2.0
@@ -86,7 +87,7 @@ class Sources(Protocol):
 
     def is_connected(self, source: CaptureSource) -> bool: ...
 
-    async def ask(self, source: CaptureSource, request: CaptureRequest, reply: type[S]) -> S:
+    async def ask[S: Struct](self, source: CaptureSource, request: CaptureRequest, reply: type[S]) -> S:
         """Send a request to a capturing member, and return its answer as the type ``reply``. Raises Dep2pError."""
         ...
 

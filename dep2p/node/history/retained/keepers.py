@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 from msgspec import Struct
@@ -17,13 +17,11 @@ from dep2p.node.messaging.service import Messaging
 from dep2p.node.pubsub.service import PubSub
 from dep2p.node.realm.membership import Membership
 from dep2p.node.realm.topology import PAGE_ROUND_TRIPS
-from dep2p.protocols.capture.wire import S, decode, encode
+from dep2p.protocols.capture.wire import decode, encode
 from dep2p.protocols.realm.hub_messages import MemberQuery
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.types import PeerId
-
-if TYPE_CHECKING:
-    from dep2p.protocols.capture.retained_wire import KeeperRequest
+lazy from dep2p.protocols.capture.retained_wire import KeeperRequest
 
 RETAINED: Final = "$dep2p/retained"
 """The name of the request, and the kind of a keeper's announcement."""
@@ -163,7 +161,7 @@ class Keepers:
         able = [each for each in limited if allows(each, RightKind.SUBSCRIBE, topic)]
         return lambda other: able == [each for each in limited if allows(each, RightKind.SUBSCRIBE, other)]
 
-    async def ask(self, peer: PeerId, request: "KeeperRequest", reply: type[S]) -> S:
+    async def ask[S: Struct](self, peer: PeerId, request: "KeeperRequest", reply: type[S]) -> S:
         """Send a request. Raises Dep2pError."""
         if peer == self.own:
             own = await self._perform(peer, request)
@@ -172,14 +170,14 @@ class Keepers:
         timeout_s = self.membership.topology.timeout_s(_ANSWER_S, PAGE_ROUND_TRIPS, peer)
         return decode(await self._messaging.request_bulk(peer, RETAINED, encode(request), timeout_s=timeout_s), reply)
 
-    async def ask_best(self, topic: str, request: "KeeperRequest", reply: type[S]) -> dict[PeerId, S]:
+    async def ask_best[S: Struct](self, topic: str, request: "KeeperRequest", reply: type[S]) -> dict[PeerId, S]:
         """Return the replies of the best keepers, and of this node if it is one. Raises PeerNotFoundError."""
         replies, errors = await self.ask_ranked(await self.ranked_when_met(topic), request, reply)
         if not replies:
             raise no_keeper_error(topic, errors)
         return replies
 
-    async def ask_ranked(
+    async def ask_ranked[S: Struct](
         self, ranked: Sequence[PeerId], request: "KeeperRequest", reply: type[S]
     ) -> tuple[dict[PeerId, S], list[Dep2pError]]:
         """Return the replies of the first of ``ranked`` that answer, and of this node if it is a keeper. Without any

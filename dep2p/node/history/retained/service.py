@@ -4,7 +4,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Map
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from functools import cached_property
 from itertools import islice
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 import trio
 from cachetools import FIFOCache
@@ -30,15 +30,16 @@ from dep2p.protocols.messaging.incoming import Request
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.topic_types import PublishResult, TopicMessage
 from dep2p.types import PeerId
-
-if TYPE_CHECKING:
-    from dep2p.node.history.capture.last_values import Version
-    from dep2p.node.history.retained.exchange import ValueExchange
-    from dep2p.node.history.retained.value_copy import ValueCopy
-    from dep2p.node.history.retained.write_batches import WriteBatches
-    from dep2p.node.history.retained.writing import SendLive, UnconfirmedValues
-    from dep2p.node.queues.broker.engine import QueueEngine
-    from dep2p.protocols.capture.retained_wire import KeeperRequest
+lazy from dep2p.node.history.capture.envelope import envelope_of
+lazy from dep2p.node.history.capture.last_values import Version
+lazy from dep2p.node.history.retained.exchange import ValueExchange
+lazy from dep2p.node.history.retained.reading import RetainedSubscription
+lazy from dep2p.node.history.retained.value_copy import ValueCopy, ValueListeners
+lazy from dep2p.node.history.retained.write_batches import WriteBatches
+lazy from dep2p.node.history.retained.writing import SendLive, UnconfirmedValues, ValueWrite
+lazy from dep2p.node.queues.broker.engine import QueueEngine
+lazy from dep2p.protocols.capture import retained_wire as wire
+lazy from dep2p.protocols.capture.retained_wire import KeeperRequest, PutValues, ValuesChanged, decode_keeper_request
 
 _REQUESTS_MAX: Final = 8_192
 _WRITES_MAX: Final = 128
@@ -156,9 +157,6 @@ class RetainedValues:
         return self._is_able and is_dialable and self._membership.rights.allows(own, RightKind.SUBSCRIBE)
 
     async def _open(self) -> "tuple[ValueCopy, ValueExchange]":
-        from dep2p.node.history.retained.exchange import ValueExchange
-        from dep2p.node.history.retained.value_copy import ValueCopy, ValueListeners
-
         async with self._opening:
             if self._kept is None:
                 await self._store.start()
@@ -223,7 +221,6 @@ class RetainedValues:
 
         Raises QueueFullError, PeerNotFoundError, StoreError, and what a publish raises.
         """
-        from dep2p.node.history.retained.writing import ValueWrite
 
         def send_plainly(stamped: MessageHeaders) -> Awaitable[PublishResult]:
             return self._pubsub.publish(topic, body, on_no_peers="ok", headers=stamped)
@@ -243,30 +240,21 @@ class RetainedValues:
 
     @cached_property
     def _batches(self) -> "WriteBatches":
-        from dep2p.node.history.retained.write_batches import WriteBatches
-
         return WriteBatches(self._keepers, self._running, lambda: None if self._kept is None else self._kept[1])
 
     @cached_property
     def _unconfirmed(self) -> "UnconfirmedValues":
-        from dep2p.node.history.retained.writing import UnconfirmedValues
-
         return UnconfirmedValues(self._keepers, _WRITES_MAX)
 
     async def publish_locally(
         self, topic: str, body: bytes, headers: MessageHeaders, expiry_s: float | None, send: "SendLive[object]"
     ) -> None:
         """Publish with ``send``, and put the value into this node's copy. Waits for neither a member nor `flush`."""
-        from dep2p.node.history.retained.writing import ValueWrite
-
         write = ValueWrite(self._keepers, topic, body, headers, expiry_s, send)
         await write.to_copy((self._kept or await self._open())[0])
 
     async def take_live(self, author: PeerId, aged: list[tuple[RpcMessage, int]]) -> None:
         """Commit the values of signed messages, given with their ages in milliseconds."""
-        from dep2p.node.history.capture.envelope import envelope_of
-        from dep2p.protocols.capture.retained_wire import PutValues
-
         request = PutValues([(age_ms, envelope_of(each), each.data) for each, age_ms in aged], is_repair=True)
         try:
             await (self._kept or await self._open())[0].put(author, request, is_live=True)
@@ -302,8 +290,6 @@ class RetainedValues:
         self, topic: str, buffer: ReaderOptions, *, is_live: bool, is_resumed: bool = False
     ) -> AsyncGenerator[Subscription]:
         """Read the values of a topic or pattern. Raises as a plain subscription, and PeerNotFoundError if not live."""
-        from dep2p.node.history.retained.reading import RetainedSubscription
-
         pubsub = self._pubsub
         check_topic_length(topic, pubsub.params.topic_bytes_max)
         if has_wildcard(topic):
@@ -331,14 +317,10 @@ class RetainedValues:
                 self._nursery.start_soon(self._tell, peer)
 
     async def _tell(self, leaf: PeerId) -> None:
-        from dep2p.protocols.capture.retained_wire import ValuesChanged
-
         with suppress(Dep2pError):  # it reads again when it reconnects
             await self._keepers.ask(leaf, ValuesChanged(), ValuesChanged)
 
     async def _answer(self, request: Request) -> bytes:
-        from dep2p.protocols.capture.retained_wire import decode_keeper_request
-
         try:
             return encode(await self._perform(request.peer, decode_keeper_request(request.body)))
         except Dep2pError as error:
@@ -350,8 +332,6 @@ class RetainedValues:
                 raise denial
 
     async def _perform(self, peer: PeerId, request: "KeeperRequest") -> Struct:
-        from dep2p.protocols.capture import retained_wire as wire
-
         if isinstance(request, wire.ValuesChanged):
             self._keepers.note_change()
             return request

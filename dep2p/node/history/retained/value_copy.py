@@ -3,7 +3,7 @@
 import hashlib
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 from msgspec import Struct
@@ -39,9 +39,7 @@ from dep2p.protocols.capture.wire import decode, encode
 from dep2p.protocols.rights.seal_mark import is_sealed
 from dep2p.topic_types import TopicMessage
 from dep2p.types import PeerId
-
-if TYPE_CHECKING:
-    from dep2p.node.queues.broker.engine import QueueEngine
+lazy from dep2p.node.queues.broker.engine import QueueEngine
 
 _LATE_MS: Final = 500
 """A younger value may only have overtaken its live message."""

@@ -7,7 +7,7 @@ keeper refuses one of its values, each publish asks again alone. Both requests m
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import trio
 
@@ -20,9 +20,7 @@ from dep2p.node.history.capture.sources import ask_all
 from dep2p.node.history.retained.keepers import Keepers, no_keeper_error
 from dep2p.protocols.capture.retained_wire import PrepareValue, PutValues, ValuePrepared, ValuesPut
 from dep2p.types import PeerId
-
-if TYPE_CHECKING:
-    from dep2p.node.history.retained.exchange import ValueExchange
+lazy from dep2p.node.history.retained.exchange import ValueExchange
 
 _JOINED_BYTES_MAX: Final = 2_048
 """A larger value is sent alone, so that on a thin link no publish waits long for another's value."""

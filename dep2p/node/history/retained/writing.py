@@ -4,7 +4,7 @@ import math
 import statistics
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import trio
 from cachetools import FIFOCache
@@ -28,8 +28,7 @@ from dep2p.protocols.capture.retained_wire import PrepareValue, PutValues, Value
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.types import PeerId
 
-_Result = TypeVar("_Result")
-SendLive = Callable[[MessageHeaders], Awaitable[_Result]]
+type SendLive[Result] = Callable[[MessageHeaders], Awaitable[Result]]
 
 _RETRY_S: Final = 15.0
 _PAUSE_S: Final = 1.0
@@ -37,7 +36,7 @@ _OVERHEAD_BYTES: Final = 2_048
 """Room in a request for a value's signature, proof and seal, and for dep2p's own headers."""
 
 
-class ValueWrite(Generic[_Result]):
+class ValueWrite[Result]:
     """One retained publish. Raises ``ValueError``, AccessDeniedError, MessageTooLargeError."""
 
     def __init__(
@@ -47,7 +46,7 @@ class ValueWrite(Generic[_Result]):
         body: bytes,
         headers: MessageHeaders,
         expiry_s: float | None,
-        send: SendLive[_Result],
+        send: SendLive[Result],
     ) -> None:
         check_topic_length(topic, keepers.pubsub.params.topic_bytes_max)
         if has_wildcard(topic):
@@ -75,7 +74,7 @@ class ValueWrite(Generic[_Result]):
     def _stamped(self, stamp: int) -> MessageHeaders:
         return stamped_headers(self._headers, self._own, stamp)
 
-    async def to_copy(self, copy: ValueCopy) -> _Result:
+    async def to_copy(self, copy: ValueCopy) -> Result:
         """Set the value in this node's copy. Raises QueueFullError."""
         own = self._keepers.own
         result, message = await self._publish({own: copy.prepare(self._request)})
@@ -83,7 +82,7 @@ class ValueWrite(Generic[_Result]):
         copy.store(KeptValue.of(message, envelope_of(message), wall_ms()), own, message, is_live=True)
         return result
 
-    async def to_keepers(self, batches: WriteBatches) -> _Result:
+    async def to_keepers(self, batches: WriteBatches) -> Result:
         """Have the best keepers commit the value. Raises PeerNotFoundError, QueueFullError, StoreError."""
         prepared, ticks = await batches.prepare(self._request)
         result, message = await self._publish(prepared, next(ticks))
@@ -105,7 +104,7 @@ class ValueWrite(Generic[_Result]):
                 "remove values with `dep2p publish TOPIC '' --retain`"
             )
 
-    async def _publish(self, prepared: Mapping[PeerId, ValuePrepared], tick_us: int = 0) -> tuple[_Result, RpcMessage]:
+    async def _publish(self, prepared: Mapping[PeerId, ValuePrepared], tick_us: int = 0) -> tuple[Result, RpcMessage]:
         self._require_room(prepared, "nothing was published")
         # Of three clocks, one wrong one is outvoted. Of two, the best keeper's counts, as it does for other authors.
         clocks = [each.now_us for each in prepared.values()]

@@ -20,7 +20,7 @@ from dep2p.node.queues.broker.operations.deferred import DeferredMessages
 from dep2p.node.queues.broker.operations.limits import set_limits
 from dep2p.node.queues.broker.receive import ReceivedDelivery, parse_handle
 from dep2p.protocols.queues import admin
-from dep2p.protocols.queues.admin import AdminReply, AdminRequest, R
+from dep2p.protocols.queues.admin import AdminReply, AdminRequest
 from dep2p.protocols.queues.aging.retention import with_retention
 from dep2p.protocols.queues.attributes import readable_attributes
 from dep2p.protocols.queues.chosen_options import given_in_request
@@ -60,7 +60,7 @@ class BrokerAdmin:
         self._owner = owner
         self._member = owner.removeprefix("peer ") if owner.startswith("peer ") else ""
 
-    async def perform(self, request: AdminRequest[R]) -> R:
+    async def perform[R: AdminReply](self, request: AdminRequest[R]) -> R:
         """Carry out a request; the caller has checked the requester's rights.
 
         Raises ``ValueError`` for a request that the queue cannot carry out, QueueError, StoreError.

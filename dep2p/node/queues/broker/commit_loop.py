@@ -6,7 +6,7 @@ import logging
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -29,7 +29,6 @@ from dep2p.storage.wall_clock import WallClock
 
 logger: logging.Logger = logging.getLogger("dep2p.queues")
 
-T = TypeVar("T")
 _BUSY_ITEMS: Final = 16
 _PUBLISHERS_BACK_S: Final = 0.01
 """After a commit of that many messages, results that nobody awaits wait this long to share the next publish's."""
@@ -199,7 +198,7 @@ class CommitLoop:
         if self.is_closing:
             raise StreamClosedError("the queues are closed")
 
-    async def call(self, function: Callable[..., T], *arguments: object) -> T:
+    async def call[T](self, function: Callable[..., T], *arguments: object) -> T:
         """Run a function in the store's thread, after the work that is there."""
         return await self.commits.read(lambda: function(*arguments))
 
@@ -399,7 +398,7 @@ class CommitLoop:
         if flush.error is not None:
             raise StoreError(str(flush.error)) from flush.error
 
-    async def change(self, namespace: str, name: str, plan: Plan[T]) -> T:
+    async def change[T](self, namespace: str, name: str, plan: Plan[T]) -> T:
         """Commit a change of a queue, then make it in memory.
 
         Raises what the plan raises, and StoreError: nothing has changed then. After StoreUnknownError, memory follows

@@ -32,7 +32,7 @@ from dep2p.node.queues.wire_errors import code_of, payload_bytes_max, text_of
 from dep2p.node.realm.interface import RealmGate
 from dep2p.node.realm.links.fairness import Fairness
 from dep2p.node.realm.links.link import FrameCap, Link
-from dep2p.protocols.queues.admin import AdminRequest, R, ReceivedMessages, ReceiveMessages, operation_of
+from dep2p.protocols.queues.admin import AdminReply, AdminRequest, ReceivedMessages, ReceiveMessages, operation_of
 from dep2p.protocols.queues.names import message_id
 from dep2p.protocols.queues.ordering.consumer_group import Lease
 from dep2p.protocols.queues.sent_deliveries import SentDeliveries
@@ -86,7 +86,7 @@ class QueueHost(Protocol):
         """Open a consumer for a member; with a ``member`` of its own in an exclusive channel."""
         ...
 
-    async def administer(self, peer: PeerId, request: AdminRequest[R]) -> R:
+    async def administer[R: AdminReply](self, peer: PeerId, request: AdminRequest[R]) -> R:
         """Carry out an administrative request of a member."""
         ...
 

@@ -10,7 +10,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import trio
 from msgspec import Struct, field
@@ -70,8 +70,6 @@ from dep2p.storage.queue_store import QueueStore
 from dep2p.storage.shared_store import OwnedStore
 from dep2p.storage.sqlite.history import BlockHistory
 from dep2p.storage.sqlite.store import SqliteStore
-
-T = TypeVar("T")
 
 logger: logging.Logger = logging.getLogger("dep2p.queues")
 
@@ -231,7 +229,7 @@ class QueueEngine:
         """
         await self._loop.flush()
 
-    async def call(self, function: Callable[..., T], *arguments: object) -> T:
+    async def call[T](self, function: Callable[..., T], *arguments: object) -> T:
         """Run a function in the store's thread, after the pending work."""
         return await self._loop.call(function, *arguments)
 
@@ -272,7 +270,7 @@ class QueueEngine:
         """Make options: the given ones over the node's defaults."""
         return options_to_create(given, self.defaults, None)
 
-    async def change(self, namespace: str, name: str, plan: Callable[[QueueChanges], Callable[[], T]]) -> T:
+    async def change[T](self, namespace: str, name: str, plan: Callable[[QueueChanges], Callable[[], T]]) -> T:
         """Commit a change of a queue, then make it in memory. With an error nothing has changed, unless it is
         StoreUnknownError."""
         queue = await self.loaded(namespace, name)
@@ -314,7 +312,7 @@ class QueueEngine:
         """Delete a queue with all its messages."""
         await self.change(namespace, name, lambda changes: self._with_access(changes, changes.delete(), None))
 
-    def _with_access(self, changes: QueueChanges, apply: Callable[[], T], access: Access | None) -> Callable[[], T]:
+    def _with_access[T](self, changes: QueueChanges, apply: Callable[[], T], access: Access | None) -> Callable[[], T]:
         """Add a queue's new access rules to a change; None removes them."""
         if self._rights is None:
             return apply

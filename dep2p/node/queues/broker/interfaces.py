@@ -1,7 +1,7 @@
 """The parts of a queue engine that other parts use, as interfaces."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from msgspec import Struct
 
@@ -19,8 +19,6 @@ from dep2p.protocols.queues.registry.registry import QueueRegistry
 from dep2p.protocols.queues.wire.frames import WireMessage
 from dep2p.storage.queue_store import QueueStore
 from dep2p.storage.sqlite.history import BlockHistory
-
-T = TypeVar("T")
 
 
 class EngineCore(Protocol):
@@ -62,11 +60,11 @@ class EngineCore(Protocol):
         """Return when all changes until now, except publishes, are durable. Raises StoreError."""
         ...
 
-    async def call(self, function: Callable[..., T], *arguments: object) -> T:
+    async def call[T](self, function: Callable[..., T], *arguments: object) -> T:
         """Run a function in the store's thread, after the work that is there."""
         ...
 
-    async def change(self, namespace: str, name: str, plan: Callable[[QueueChanges], Callable[[], T]]) -> T:
+    async def change[T](self, namespace: str, name: str, plan: Callable[[QueueChanges], Callable[[], T]]) -> T:
         """Commit a change of a queue, then make it in memory. Raises StoreError."""
         ...
 

@@ -8,7 +8,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import trio
 
@@ -35,8 +35,6 @@ _CHECK_S: Final = 0.5
 _NODES_S: Final = 5.0
 """The interval at which the owner checks the nodes of its group."""
 _BACKOFF: Final = Backoff(_CHECK_S, 4 * _CHECK_S)
-
-T = TypeVar("T")
 
 
 class StoreOwnership:
@@ -273,7 +271,7 @@ class LeasedStoreOwnership(StoreOwnership):
         self._seen = await self._call(self._stores.look)
         self._say("")
 
-    async def _call(self, function: Callable[[], T]) -> T:
+    async def _call[T](self, function: Callable[[], T]) -> T:
         if not self._stores.blocks:
             await trio.lowlevel.checkpoint()
             return function()

@@ -3,7 +3,7 @@
 import copy
 from collections.abc import Callable
 from dataclasses import fields
-from typing import Final, Generic, TypeVar
+from typing import Any, Final
 
 import outcome
 import trio
@@ -12,18 +12,17 @@ from dep2p.protocols.queues.records import StoreBatch
 from dep2p.protocols.queues.registry.changes import Plan
 from dep2p.protocols.queues.registry.registry import QueueKey
 
-T_co = TypeVar("T_co", covariant=True)
 _BATCH_CHANGES: Final = 256
 
 
-class PendingChange(Generic[T_co]):
+class PendingChange[T]:
     """One change. A cancelled caller does not stop it."""
 
-    def __init__(self, queue: QueueKey, plan: Plan[T_co]) -> None:
+    def __init__(self, queue: QueueKey, plan: Plan[T]) -> None:
         self.queue: QueueKey = queue
         self._plan = plan
         self._done = trio.Event()
-        self._outcome: outcome.Outcome[T_co] | None = None
+        self._outcome: outcome.Outcome[T] | None = None
 
     def write(self, batch: StoreBatch) -> Callable[[], None] | None:
         """Write the change into a batch; return the step that follows the commit, or None when the plan refuses."""
@@ -38,12 +37,12 @@ class PendingChange(Generic[T_co]):
         """Give the caller an error of the store."""
         self._end(outcome.Error(copy.copy(error)))
 
-    def _end(self, result: "outcome.Outcome[T_co]") -> None:
+    def _end(self, result: "outcome.Outcome[T]") -> None:
         if self._outcome is None:
             self._outcome = result
             self._done.set()
 
-    async def wait(self) -> T_co:
+    async def wait(self) -> T:
         """Return the result of the change, or raise its error."""
         await self._done.wait()
         assert self._outcome is not None
@@ -54,10 +53,10 @@ class PendingChanges:
     """The changes of one engine. They go in batches of their own, one change of a queue at a time."""
 
     def __init__(self) -> None:
-        self.waiting: list[PendingChange[object]] = []
+        self.waiting: list[PendingChange[Any]] = []
         self.batch: StoreBatch | None = None
         """The batch that the store is writing."""
-        self._written: dict[QueueKey, tuple[PendingChange[object], Callable[[], None]]] = {}
+        self._written: dict[QueueKey, tuple[PendingChange[Any], Callable[[], None]]] = {}
 
     def take(self) -> StoreBatch:
         """Return the next batch."""

@@ -20,7 +20,7 @@ from dep2p.errors import (
 )
 from dep2p.node.queues.distributed.interfaces import MemberQueues, PlacementSource
 from dep2p.node.queues.types import UNREACHABLE_ERRORS
-from dep2p.protocols.queues.admin import R
+from dep2p.protocols.queues.admin import AdminReply
 from dep2p.protocols.queues.operations.batches import (
     FAILING_MAX,
     BatchForgotten,
@@ -102,7 +102,9 @@ class DistributedBatches:
             raise PartitionMovedError(f"the partition {partition} still has its part of the batch: {problem}")
         return BatchForgotten(was_known=any(each.was_known for each in replies.values()))
 
-    async def _ask_all(self, request_for: Callable[[int], BatchRequest[R]]) -> tuple[dict[int, R], dict[int, str]]:
+    async def _ask_all[R: AdminReply](
+        self, request_for: Callable[[int], BatchRequest[R]]
+    ) -> tuple[dict[int, R], dict[int, str]]:
         """Return the replies by partition, and why the others are missing."""
         used = await self._queue.placement()
         replies: dict[int, R] = {}

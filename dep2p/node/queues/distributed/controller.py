@@ -77,7 +77,6 @@ from dep2p.protocols.queues.admin import (
     QueueList,
     QueueRequest,
     QueueRoute,
-    R,
     ReplayDeadLetters,
     ResumeQueue,
     SeekChannel,
@@ -163,7 +162,7 @@ class QueueController:
         is_distributed = found is not None and bool(found.locations)
         return is_distributed or (isinstance(request, CreateQueue) and bool(request.nodes))
 
-    async def perform(
+    async def perform[R: AdminReply](
         self, request: AdminRequest[R], perform_locally: "PerformLocally", requester: PeerId | None = None
     ) -> R:
         """Carry out a request that this controller `handles`. ``perform_locally`` does the same with a queue of this
@@ -758,7 +757,7 @@ class QueueController:
 class PerformLocally(Protocol):
     """Carries out a request with a queue of this node alone."""
 
-    async def __call__(self, request: AdminRequest[R]) -> R:
+    async def __call__[R: AdminReply](self, request: AdminRequest[R]) -> R:
         """See `BrokerAdmin.perform`."""
         ...
 

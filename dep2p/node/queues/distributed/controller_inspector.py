@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 from msgspec.structs import replace
@@ -28,7 +28,6 @@ from dep2p.protocols.queues.ordering.placement import Placement, ShardLocation
 from dep2p.protocols.queues.queue import Queue
 from dep2p.protocols.queues.read_marks import summed_lags
 
-S = TypeVar("S", bound=QueueSummary)
 _AWAY_S: Final = 0.25
 """The timeout for a node that did not answer last time. Producers and consumers ask for the totals when they start."""
 _QUEUE_SUMS: Final = ("messages", "bytes", "kept", "kept_bytes", "in_flight", "deferred", "dead")
@@ -80,7 +79,7 @@ class ControllerInspector:
                     nursery.start_soon(inspect, partition, location)
         return replace(local, partitions=tuple(shown.values()), placement=placement.to_value())
 
-    async def totals(self, queue: Queue, local: S) -> S:
+    async def totals[S: QueueSummary](self, queue: Queue, local: S) -> S:
         """Add the numbers of the shards to the controller's own, and name the partitions that are missing."""
         found: dict[int, QueueInfo] = {}
 

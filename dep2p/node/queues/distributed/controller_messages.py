@@ -36,7 +36,6 @@ from dep2p.protocols.queues.admin import (
     MessageList,
     PeekMessages,
     QueueRequest,
-    R,
     ReplayDeadLetters,
 )
 from dep2p.protocols.queues.names import message_id, parse_message_id
@@ -268,7 +267,9 @@ class ControllerMessages:
         for partition, plan in plans.items():
             take(partition, MessageCount(messages=await replay.perform(partition, plan)))
 
-    async def _ask(self, queue: Queue, requests: Mapping[int, QueueRequest[R]], take: Callable[[int, R], None]) -> None:
+    async def _ask[R: AdminReply](
+        self, queue: Queue, requests: Mapping[int, QueueRequest[R]], take: Callable[[int, R], None]
+    ) -> None:
         """Ask these partitions, a few at a time. Raises the first error, after all requests that were begun have
         ended."""
         limiter = trio.CapacityLimiter(_ASKS)

@@ -9,7 +9,7 @@ from dep2p.node.queues.consumer import Consumer
 from dep2p.node.queues.distributed.partition_receives import PartitionReceives
 from dep2p.node.queues.remote.abandoned_receives import Ask, Receivings
 from dep2p.node.queues.types import SubscribeOptions
-from dep2p.protocols.queues.admin import AdminRequest, R, ReceiveMessages
+from dep2p.protocols.queues.admin import AdminReply, AdminRequest, ReceiveMessages
 from dep2p.protocols.queues.ordering.placement import Placement, ShardLocation
 from dep2p.protocols.queues.wire.frames import WireMessage
 
@@ -17,7 +17,9 @@ from dep2p.protocols.queues.wire.frames import WireMessage
 class QueueRequester(Protocol):
     """The queues of a node, for administration."""
 
-    async def ask_broker(self, request: AdminRequest[R], *, on_sent: Callable[[], None] | None = None) -> R:
+    async def ask_broker[R: AdminReply](
+        self, request: AdminRequest[R], *, on_sent: Callable[[], None] | None = None
+    ) -> R:
         """Ask the node about the queues that it stores itself. ``on_sent`` is called when the request goes to another
         node."""
         ...
@@ -26,7 +28,7 @@ class QueueRequester(Protocol):
 class MemberQueues(QueueRequester, Protocol):
     """The queues of a node: those that it keeps itself, and those whose partitions are on several nodes."""
 
-    async def ask(self, request: AdminRequest[R]) -> R:
+    async def ask[R: AdminReply](self, request: AdminRequest[R]) -> R:
         """Carry out an administrative request."""
         ...
 
@@ -57,7 +59,7 @@ class PlacementSource(Protocol):
         """See `DistributedQueue`."""
         ...
 
-    async def ask_controller(self, request: AdminRequest[R]) -> R:
+    async def ask_controller[R: AdminReply](self, request: AdminRequest[R]) -> R:
         """Carry out an administrative request at the controller."""
         ...
 

@@ -15,9 +15,9 @@ from dep2p.errors import Dep2pError
 from dep2p.node.queues.remote.abandoned_receives import Ask, Receivings, Start
 from dep2p.node.queues.remote.call_watch import CallWatch
 from dep2p.protocols.queues.admin import (
+    AdminReply,
     AdminRequest,
     ChangeInvisible,
-    R,
     ReadFailoverGroup,
     ReceivedMessage,
     ReceivedMessages,
@@ -105,7 +105,9 @@ class PartitionReceive:
             await self.ask(ReadFailoverGroup())
         return trio.current_time() - asked_s
 
-    async def _ask_noting_sent(self, request: AdminRequest[R], *, on_sent: Callable[[], None] | None = None) -> R:
+    async def _ask_noting_sent[R: AdminReply](
+        self, request: AdminRequest[R], *, on_sent: Callable[[], None] | None = None
+    ) -> R:
         def note_sent() -> None:
             self.is_remote = True
             if on_sent is not None:

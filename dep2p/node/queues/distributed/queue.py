@@ -34,7 +34,7 @@ from dep2p.node.queues.distributed.shard_client import away, lost, refuses_publi
 from dep2p.node.queues.distributed.simple_consumer import DistributedSimpleConsumer
 from dep2p.node.queues.remote.abandoned_receives import Receivings, Start
 from dep2p.node.queues.types import UNREACHABLE_ERRORS, SubscribeOptions
-from dep2p.protocols.queues.admin import AdminRequest, CreateChannel, DescribeQueue, DescribeRoute, R
+from dep2p.protocols.queues.admin import AdminReply, AdminRequest, CreateChannel, DescribeQueue, DescribeRoute
 from dep2p.protocols.queues.attributes import dedup_id_of
 from dep2p.protocols.queues.names import message_id
 from dep2p.protocols.queues.ordering.key_queues import key_of
@@ -189,7 +189,7 @@ class DistributedQueue:
             self._confirming = None
             is_over.set()
 
-    async def ask_controller(self, request: AdminRequest[R]) -> R:
+    async def ask_controller[R: AdminReply](self, request: AdminRequest[R]) -> R:
         """Carry out an administrative request at the controller."""
         return await self._controller.ask(request)
 

@@ -11,13 +11,13 @@ from dep2p.node.queues.distributed.interfaces import QueueRequester
 from dep2p.node.queues.distributed.partial_change import with_what_is_done
 from dep2p.node.queues.types import UNREACHABLE_ERRORS
 from dep2p.protocols.queues.admin import (
+    AdminReply,
     AdminRequest,
     DeleteChannel,
     DescribeQueue,
     MayCreate,
     PartitionInfo,
     QueueRequest,
-    R,
 )
 from dep2p.protocols.queues.ordering.placement import ShardLocation
 from dep2p.protocols.queues.queue import Queue
@@ -54,7 +54,7 @@ class ShardClient:
         """Return `INSPECT_S`, or more for a node behind a slow link."""
         return self._allowing_for(node, INSPECT_S)
 
-    async def ask(self, node: str, request: AdminRequest[R]) -> R:
+    async def ask[R: AdminReply](self, node: str, request: AdminRequest[R]) -> R:
         """Ask a node, at most 8 requests at once. When it is away, the error names it."""
         limiter = self._limiters.setdefault(node, trio.CapacityLimiter(_ASKS_PER_NODE))
         try:
@@ -84,7 +84,7 @@ class ShardClient:
         for node, shard in shards.items():
             await self.ask(node, MayCreate(queue=shard, requester=requester))
 
-    async def ask_all(
+    async def ask_all[R: AdminReply](
         self,
         queue: Queue,
         request: Callable[[ShardLocation], QueueRequest[R]],

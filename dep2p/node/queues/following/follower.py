@@ -17,7 +17,6 @@ from dep2p.protocols.queues.admin import (
     ChannelRequest,
     ChannelsRequest,
     DescribeQueue,
-    R,
     ReceiveMessages,
 )
 from dep2p.protocols.queues.operations.stats import ReadStats
@@ -60,7 +59,7 @@ class ChannelFollower:
             return self.channel
         return None
 
-    async def ask(self, channel: str, request: AdminRequest[R]) -> R:
+    async def ask[R: AdminReply](self, channel: str, request: AdminRequest[R]) -> R:
         """Send a request to the copy that has a channel. Search again if that copy has lost the channel."""
         query = self._query(channel)
         if type(request) not in SIMPLE_REQUESTS:
@@ -76,7 +75,7 @@ class ChannelFollower:
                 raise
         return await self._ask_at(later, request)
 
-    async def _ask_at(self, home: ChannelHome, request: AdminRequest[R]) -> R:
+    async def _ask_at[R: AdminReply](self, home: ChannelHome, request: AdminRequest[R]) -> R:
         broker = self._locator.broker_at(home.host)
         if not isinstance(request, ReceiveMessages):
             return await broker.ask(request)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dep2p.node.queues.client_metrics import FlowCounts
 from dep2p.node.queues.consumer import Consumer
 from dep2p.node.queues.types import SubscribeOptions
-from dep2p.protocols.queues.admin import AdminRequest, R
+from dep2p.protocols.queues.admin import AdminReply, AdminRequest
 from dep2p.protocols.queues.wire.frames import WireMessage
 
 
@@ -19,7 +19,7 @@ class QueueBroker(ABC):
         return None
 
     @abstractmethod
-    async def ask(self, request: AdminRequest[R]) -> R:
+    async def ask[R: AdminReply](self, request: AdminRequest[R]) -> R:
         """An administrative request, and its reply: see `dep2p.protocols.queues.admin`.
 
         Raises ``ValueError`` for a field that has not the type or the bounds that it is declared with.

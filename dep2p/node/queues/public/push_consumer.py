@@ -12,7 +12,6 @@ from typing import Any, Final, NoReturn
 
 import trio
 
-from dep2p.base.encoding.bodies import BodyT
 from dep2p.base.system.clocks import asleep_s
 from dep2p.calls.queues.job_values import encode_value
 from dep2p.calls.queues.push_consumer import BasePushConsumer
@@ -53,7 +52,7 @@ Handler = Callable[[Any], Awaitable[object]]
 """Takes a `PushedMessage`, or what its annotation asks for (docs/howto/typed-payloads.md)."""
 
 
-class PushedMessage(QueueMessage[BodyT]):
+class PushedMessage[BodyT = bytes](QueueMessage[BodyT]):
     """The message passed to a handler. The consumer settles it: return on success, and raise on failure.
 
     Raise RejectMessage for a message that can never be processed, and RetryMessage to choose when it is retried.

@@ -24,7 +24,7 @@ from dep2p.node.queues.public.push_consumer import Handler, PushConsumer
 from dep2p.node.queues.public.simple_consumer import SimpleConsumer
 from dep2p.node.queues.public.trio_library import TRIO
 from dep2p.node.queues.types import SubscribeOptions
-from dep2p.protocols.queues.admin import AdminRequest, ExportMessages, MessageInfo, OptionValue, R
+from dep2p.protocols.queues.admin import AdminReply, AdminRequest, ExportMessages, MessageInfo, OptionValue
 from dep2p.protocols.queues.attributes import encode_options, with_dedup_id
 from dep2p.protocols.queues.clients.operations import BaseQueues
 from dep2p.protocols.queues.clients.producer import Order
@@ -113,7 +113,7 @@ class Queues(QueueBroker, BaseQueues):
         name: str,
         *,
         order: Order = "best_effort",
-        other_brokers: Sequence["Queues"] = (),
+        other_brokers: Sequence[Queues] = (),
         **settings: Unpack[ProducerOptions],
     ) -> AbstractAsyncContextManager[Producer]:
         """Open a producer that retries, with a separate send queue for each key; it runs until the block ends::
@@ -205,7 +205,7 @@ class Queues(QueueBroker, BaseQueues):
 
     # Administration
 
-    async def _operate(self, request: AdminRequest[R]) -> R:
+    async def _operate[R: AdminReply](self, request: AdminRequest[R]) -> R:
         return await self.ask(request)
 
     async def create(

@@ -20,7 +20,7 @@ from dep2p.errors import (
     StreamClosedError,
 )
 from dep2p.node.queues.types import UNREACHABLE_ERRORS
-from dep2p.protocols.queues.admin import AdminRequest, EndReceive, R, ReceivedMessages, ReceiveMessages
+from dep2p.protocols.queues.admin import AdminReply, AdminRequest, EndReceive, ReceivedMessages, ReceiveMessages
 from dep2p.protocols.timing.backoff import Backoff
 from dep2p.types import Rng
 
@@ -41,7 +41,9 @@ running."""
 class Ask(Protocol):
     """A request to the queues of one node."""
 
-    async def __call__(self, request: AdminRequest[R], *, on_sent: Callable[[], None] | None = None) -> R:
+    async def __call__[R: AdminReply](
+        self, request: AdminRequest[R], *, on_sent: Callable[[], None] | None = None
+    ) -> R:
         """Carry out a request. ``on_sent`` is called when it goes to another node."""
         ...
 

@@ -21,7 +21,7 @@ from dep2p.errors.own_removal import own_removal
 from dep2p.node.queues.remote.call_watch import waiting_for_member
 from dep2p.node.queues.remote.link import LinkAnswer, QueueLink
 from dep2p.node.realm.links.link import LinkPool
-from dep2p.protocols.queues.admin import AdminRequest, R, ReadFailoverGroup
+from dep2p.protocols.queues.admin import AdminReply, AdminRequest, ReadFailoverGroup
 from dep2p.protocols.queues.failover_group import FailoverGroup
 from dep2p.protocols.queues.wire import frames as wire
 from dep2p.protocols.queues.wire.admin import decode_answer, encode_admin, explained_refusal
@@ -360,7 +360,7 @@ async def _ask_unless_quiet(link: QueueLink) -> LinkAnswer | None:
     return answers[0] if answers else None
 
 
-def reply_of(request: AdminRequest[R], answer: LinkAnswer) -> R:
+def reply_of[R: AdminReply](request: AdminRequest[R], answer: LinkAnswer) -> R:
     """Decode the reply of an ANSWER to a request. Raises the refusal, ProtocolError."""
     if answer.error is not None:
         raise explained_refusal(answer.error, getattr(request, "filter", ""))

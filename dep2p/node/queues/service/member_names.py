@@ -5,12 +5,12 @@ from collections.abc import Callable
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from dep2p.protocols.queues.admin import AccessChange, AdminRequest, CreateQueue, ExpandQueue, R, Who
+from dep2p.protocols.queues.admin import AccessChange, AdminReply, AdminRequest, CreateQueue, ExpandQueue, Who
 from dep2p.protocols.queues.operations.moves import MovePartition, ReplacePartition
 from dep2p.types import PeerId
 
 
-def with_peer_ids(request: AdminRequest[R], resolve: Callable[[str], PeerId]) -> AdminRequest[R]:
+def with_peer_ids[R: AdminReply](request: AdminRequest[R], resolve: Callable[[str], PeerId]) -> AdminRequest[R]:
     """Return the request with a peer id for each name. Raises what ``resolve`` raises."""
 
     def node(text: str) -> str:

@@ -1,7 +1,7 @@
 """The queues of a realm by name: this node's own, or else that of the name's owner."""
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import trio
 from cachetools import FIFOCache
@@ -13,12 +13,10 @@ from dep2p.node.queues.consumer import Consumer
 from dep2p.node.queues.service.realm_queues import LocalQueues, MemberQueueService, RealmQueues, RemoteQueues
 from dep2p.node.queues.types import UNREACHABLE_ERRORS, SubscribeOptions
 from dep2p.protocols.queues import admin
-from dep2p.protocols.queues.admin import AdminRequest, QueueRequest, R
+from dep2p.protocols.queues.admin import AdminReply, AdminRequest, QueueRequest
 from dep2p.protocols.queues.hosts import HostedQueue, chosen_host
 from dep2p.protocols.queues.wire.frames import WireMessage
 from dep2p.types import PeerId
-
-T = TypeVar("T")
 
 _STAY_HERE: Final = (
     admin.CreateQueue,
@@ -102,7 +100,7 @@ class NamedQueues(LocalQueues):
             return None
         return await self._owners.find(name)
 
-    async def _at_host(self, name: str, call: Callable[[RealmQueues], Awaitable[T]]) -> T:
+    async def _at_host[T](self, name: str, call: Callable[[RealmQueues], Awaitable[T]]) -> T:
         # Trying it is the only test that also works on a standby, which cannot look into its store.
         try:
             return await call(self.here)
@@ -116,14 +114,14 @@ class NamedQueues(LocalQueues):
                 raise
         return await self._at_owner(name, later, call)
 
-    async def _at_owner(self, name: str, owner: PeerId, call: Callable[[RealmQueues], Awaitable[T]]) -> T:
+    async def _at_owner[T](self, name: str, owner: PeerId, call: Callable[[RealmQueues], Awaitable[T]]) -> T:
         try:
             return await call(RemoteQueues(self._members, owner))
         except (QueueNotFoundError, *UNREACHABLE_ERRORS):
             self._owners.known.pop(name, None)
             raise
 
-    async def ask(self, request: AdminRequest[R]) -> R:
+    async def ask[R: AdminReply](self, request: AdminRequest[R]) -> R:
         seen: object = request
         if not isinstance(seen, QueueRequest) or isinstance(seen, _STAY_HERE):
             return await self.here.ask(request)

@@ -4,7 +4,7 @@ import math
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Final, Protocol, TypeVar, cast
+from typing import Final, Protocol, cast
 
 import trio
 from msgspec.structs import replace
@@ -33,7 +33,6 @@ from dep2p.protocols.queues.admin import (
     AdminRequest,
     DescribeRoute,
     QueueRequest,
-    R,
     ReadFailoverGroup,
     ReceiveMessages,
     operation_of,
@@ -46,8 +45,6 @@ from dep2p.protocols.queues.rights import Right
 from dep2p.protocols.queues.wire.admin import checked
 from dep2p.protocols.queues.wire.frames import WireMessage
 from dep2p.types import PeerId, RealmId
-
-_T = TypeVar("_T")
 
 _SUBMIT_S: Final = 10.0
 _SLOWEST_BYTES_PER_S: Final = 10_000
@@ -81,7 +78,9 @@ class MemberQueueService(Protocol):
         """Forget a queue that is not distributed any more."""
         ...
 
-    async def ask(self, peer: PeerId, request: AdminRequest[R], *, on_sent: Callable[[], None] | None = None) -> R:
+    async def ask[R: AdminReply](
+        self, peer: PeerId, request: AdminRequest[R], *, on_sent: Callable[[], None] | None = None
+    ) -> R:
         """Send an administrative request to a member. ``on_sent`` is called when there is a link, and the request
         goes."""
         ...
@@ -106,7 +105,7 @@ class MemberQueueService(Protocol):
         """The queues at the present broker, while that is another node that shares the store; else None."""
         ...
 
-    async def perform_own(self, request: AdminRequest[R]) -> R:
+    async def perform_own[R: AdminReply](self, request: AdminRequest[R]) -> R:
         """Carry out an administrative request of a program of this node."""
         ...
 
@@ -120,7 +119,9 @@ class RealmQueues(Queues):
     """Set on the result of ``find``."""
 
     @abstractmethod
-    async def ask_broker(self, request: AdminRequest[R], *, on_sent: Callable[[], None] | None = None) -> R:
+    async def ask_broker[R: AdminReply](
+        self, request: AdminRequest[R], *, on_sent: Callable[[], None] | None = None
+    ) -> R:
         """Ask the node about the queues that it stores itself. ``on_sent`` is called when the request goes to another
         node."""
 
@@ -139,7 +140,7 @@ class RealmQueues(Queues):
     ) -> Consumer:
         """Subscribe to a queue that the node stores itself."""
 
-    async def ask(self, request: AdminRequest[R]) -> R:
+    async def ask[R: AdminReply](self, request: AdminRequest[R]) -> R:
         request = checked(request)
         if self.follower is not None and (channel := self.follower.channel_of(request)) is not None:
             return await self.follower.ask(channel, request)
@@ -155,7 +156,7 @@ class RealmQueues(Queues):
         if self._service is not None:
             self._service.sealing.outgoing(name, [WireMessage(b"", b"")])
 
-    async def _ask_stored(self, request: AdminRequest[R]) -> R:
+    async def _ask_stored[R: AdminReply](self, request: AdminRequest[R]) -> R:
         seen: object = request
         if isinstance(seen, SubmitJobs | ReadOutcomes | ForgetBatch):
             return cast(R, await self._ask_about_batch(seen))
@@ -196,9 +197,9 @@ class RealmQueues(Queues):
             return JobsSubmitted(already=True)
         return JobsSubmitted()
 
-    async def _at_partitions(
-        self, name: str, at_shards: Callable[[DistributedQueue], Awaitable[_T]], at_broker: Callable[[], Awaitable[_T]]
-    ) -> _T:
+    async def _at_partitions[T](
+        self, name: str, at_shards: Callable[[DistributedQueue], Awaitable[T]], at_broker: Callable[[], Awaitable[T]]
+    ) -> T:
         """Make a call at the nodes of a queue's partitions if it is on several, and otherwise at its broker."""
         if (service := self._service) is None:
             return await at_broker()
@@ -345,7 +346,9 @@ class RemoteQueues(RealmQueues):
     def flows(self) -> FlowCounts:
         return self._service.flows
 
-    async def ask_broker(self, request: AdminRequest[R], *, on_sent: Callable[[], None] | None = None) -> R:
+    async def ask_broker[R: AdminReply](
+        self, request: AdminRequest[R], *, on_sent: Callable[[], None] | None = None
+    ) -> R:
         service = self._service
         await require_deletable_there(request, partial(service.ask, self.peer))
         named = self._named(request)
@@ -422,7 +425,9 @@ class LocalQueues(RealmQueues):
     def flows(self) -> FlowCounts:
         return self._ownership.flows
 
-    async def ask_broker(self, request: AdminRequest[R], *, on_sent: Callable[[], None] | None = None) -> R:
+    async def ask_broker[R: AdminReply](
+        self, request: AdminRequest[R], *, on_sent: Callable[[], None] | None = None
+    ) -> R:
         other = self._active_broker
         if other is not None:
             return await other.ask_broker(request, on_sent=on_sent)

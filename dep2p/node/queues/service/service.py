@@ -63,7 +63,6 @@ from dep2p.protocols.queues.admin import (
     MayCreate,
     QueueInfo,
     QueueRequest,
-    R,
     ReadFailoverGroup,
     ReceiveMessages,
 )
@@ -322,7 +321,7 @@ class QueueService:
         self._require(name, peer, Right.CONSUME)
         return await engine.subscribe(self._realm_id, name, channel, options, owner=peer_label(peer), member=member)
 
-    async def administer(self, peer: PeerId, request: AdminRequest[R]) -> R:
+    async def administer[R: AdminReply](self, peer: PeerId, request: AdminRequest[R]) -> R:
         """See `QueueHost`."""
         if isinstance(request, ReadFailoverGroup):
             return cast(R, self._ownership.failover_group())
@@ -432,7 +431,7 @@ class QueueService:
         if isinstance(request, DeleteQueue):
             require_deletable(request, self._engine.registry.queues.get((self._realm_id, request.queue)))
 
-    async def _perform(self, request: AdminRequest[R], owner: str, requester: PeerId | None = None) -> R:
+    async def _perform[R: AdminReply](self, request: AdminRequest[R], owner: str, requester: PeerId | None = None) -> R:
         local = BrokerAdmin(self._engine, self._rights, self._realm_id, owner)
         self._spare_shards(request)
         try:
@@ -477,7 +476,7 @@ class QueueService:
         """The same, and the queues of the members that own other names."""
         return NamedQueues(self._ownership, self._rights, self._realm_id, self, self.name_owners)
 
-    async def perform_own(self, request: AdminRequest[R]) -> R:
+    async def perform_own[R: AdminReply](self, request: AdminRequest[R]) -> R:
         """Carry out an administrative request of a program of this node."""
         with self._ownership.during_term():
             self._require_rights(request, None)
@@ -672,7 +671,9 @@ class QueueService:
         answer = await exchange(link, lambda n: encode_frame(wire.ADMIN, payload, req_id=n), deadline_s, timeout_s)
         return reply_of(request, answer)
 
-    async def ask(self, peer: PeerId, request: AdminRequest[R], *, on_sent: Callable[[], None] | None = None) -> R:
+    async def ask[R: AdminReply](
+        self, peer: PeerId, request: AdminRequest[R], *, on_sent: Callable[[], None] | None = None
+    ) -> R:
         """Send an administrative request to a member. ``on_sent`` is called when there is a link, and the request
         goes."""
         payload = encode_admin(with_peer_ids(request, self._gate.rights.resolve))

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from dep2p.base.arguments import checks_arguments
 from dep2p.base.text.member_names import is_member_name
@@ -23,9 +23,8 @@ from dep2p.protocols.realm.marks import HUB_MARK, LEAF_MARK
 from dep2p.protocols.realm.member_table import RealmMember
 from dep2p.protocols.realm.overlay import Overlay
 from dep2p.types import PeerId, parse_peer_id
-
-if TYPE_CHECKING:
-    from dep2p.protocols.realm.ledger.proposal import AuthorityProposal
+lazy from dep2p.node.realm.invite_addrs import check_invitable, warn_if_only_loopback
+lazy from dep2p.protocols.realm.ledger.proposal import AuthorityProposal, proposal_of
 
 _REDEEMERS_MAX: Final = 3
 """Other nodes whose addresses an invite names."""
@@ -123,8 +122,6 @@ class Governance:
         Without ``addrs`` it names this node, and up to three others that can redeem it. Raises ``ValueError`` for an
         address that no node can dial.
         """
-        from dep2p.node.realm.invite_addrs import check_invitable, warn_if_only_loopback
-
         check_invitable(addrs)
         wanted = terms or InviteTerms()
         if wanted.member.rights is not None:
@@ -163,8 +160,6 @@ class Governance:
 
         ``certificate_life_s``: 1 hour to 366 days; unchanged by default.
         """
-        from dep2p.protocols.realm.ledger.proposal import proposal_of
-
         signer = self._core.signer(self._admission.time())
         entry = signer.propose([parse_peer_id(key) for key in keys], threshold, certificate_life_s)
         return proposal_of(self._realm.realm_id, entry)

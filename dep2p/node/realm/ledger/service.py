@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import trio
 
@@ -68,6 +68,7 @@ from dep2p.protocols.realm.ledger.entries import LedgerEntry
 from dep2p.protocols.realm.ledger.messages import LedgerMessage, ledger_protocol
 from dep2p.protocols.realm.ledger.signer import EnvelopesDraft, InviteTicket, LedgerSigner
 from dep2p.types import PeerId
+lazy from dep2p.protocols.realm.ledger.leaf import SUBJECTS_MAX
 
 LINKS_PER_CONNECTION_MAX: Final = 2
 UNLISTED_LINKS_MAX: Final = 32
@@ -107,7 +108,6 @@ _DISAGREES: Final = (
 )
 
 _logger = logging.getLogger("dep2p.realm")
-_T = TypeVar("_T")
 
 
 class AdmissionOwner(Protocol):
@@ -262,7 +262,7 @@ class AdmissionService:
         if ticket is not None:
             self._perform(self.core.present(ticket, self.time(), name))
 
-    async def sign(self, act: Callable[[LedgerSigner], _T]) -> _T:
+    async def sign[T](self, act: Callable[[LedgerSigner], T]) -> T:
         """Sign entries, which count here at once, and wait until they are on disk.
 
         Raises what ``act`` raises, NotInRealmError, or RealmFileError when the disk refuses.
@@ -312,8 +312,6 @@ class AdmissionService:
 
     async def need(self, subjects: Iterable[str]) -> None:
         """Do as `want`, and wait for the hub's answer, for `NEED_TIMEOUT_S` and a few round trips."""
-        from dep2p.protocols.realm.ledger.leaf import SUBJECTS_MAX
-
         waiting = list(subjects)
         hub = next((each.connection for each in self._proved.values()), None)
         with trio.move_on_after(with_round_trips(NEED_TIMEOUT_S, 3, hub)):

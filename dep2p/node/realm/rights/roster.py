@@ -2,7 +2,6 @@
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import TypeVar
 
 import trio
 
@@ -12,8 +11,6 @@ from dep2p.errors import AccessDeniedError, NotInRealmError, PeerNotFoundError
 from dep2p.node.realm.ledger.service import NEED_TIMEOUT_S
 from dep2p.node.realm.ledger.standing import LedgerStanding
 from dep2p.types import PeerId
-
-_T = TypeVar("_T")
 
 
 class NodeRoster:
@@ -72,22 +69,22 @@ class NodeRoster:
                         await each.admission.need([peer])
         return self.resolve(peer, realm)
 
-    def opening(
-        self, peer: str, realm: RealmChoice, open_to: Callable[[PeerId], AbstractAsyncContextManager[_T]]
-    ) -> AbstractAsyncContextManager[_T]:
+    def opening[T](
+        self, peer: str, realm: RealmChoice, open_to: Callable[[PeerId], AbstractAsyncContextManager[T]]
+    ) -> AbstractAsyncContextManager[T]:
         """For the node: return ``open_to`` for the peer, which a leaf may find only when the block is entered."""
 
         @asynccontextmanager
-        async def when_found() -> AsyncGenerator[_T]:
+        async def when_found() -> AsyncGenerator[T]:
             async with open_to(await self.find(peer, realm)) as opened:
                 yield opened
 
         return when_found() if self.must_ask(peer, realm) else open_to(self.resolve(peer, realm))
 
-    def calling(self, peer: str, realm: RealmChoice, call: Callable[[PeerId], Awaitable[_T]]) -> Awaitable[_T]:
+    def calling[T](self, peer: str, realm: RealmChoice, call: Callable[[PeerId], Awaitable[T]]) -> Awaitable[T]:
         """For the node: return ``call`` for the peer, which a leaf may find only when the result is awaited."""
 
-        async def when_found() -> _T:
+        async def when_found() -> T:
             return await call(await self.find(peer, realm))
 
         return when_found() if self.must_ask(peer, realm) else call(self.resolve(peer, realm))

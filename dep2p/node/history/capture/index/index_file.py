@@ -7,7 +7,7 @@ so one that is damaged, or of another version, is rebuilt.
 
 import zlib
 from enum import IntEnum
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec import DecodeError, Struct, msgpack
 
@@ -17,7 +17,6 @@ from dep2p.protocols.capture.log_index import IndexTables, LogIndex, RepairedRun
 from dep2p.protocols.queues.queue import Queue
 from dep2p.storage.sqlite.history import BlockHistory
 
-T = TypeVar("T")
 _VERSION: Final = b"\x01"
 
 
@@ -69,7 +68,7 @@ class IndexFile:
         file.head = await file.read(PageKind.HEAD, IndexHead)
         return file
 
-    async def read(self, kind: PageKind, form: type[T]) -> T | None:
+    async def read[T](self, kind: PageKind, form: type[T]) -> T | None:
         """Read and decode the only page of a ``kind``; None if it is missing, damaged or of another version."""
         raw = await self._page(kind, 0)
         if raw is None or not raw.startswith(_VERSION):

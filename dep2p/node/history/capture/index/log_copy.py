@@ -34,7 +34,7 @@ import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import pairwise
-from typing import Final, TypeVar, TypeVarTuple
+from typing import Final
 
 import trio
 from msgspec import Struct
@@ -50,7 +50,7 @@ from dep2p.node.history.capture.live_first import LiveFirst
 from dep2p.node.queues.broker.engine import QueueEngine
 from dep2p.protocols.capture.key_set import PageNeededError
 from dep2p.protocols.capture.log_index import Floors, LogIndex, PruneStep, Removals, RepairedRun
-from dep2p.protocols.capture.wire import Place, S, decode, encode
+from dep2p.protocols.capture.wire import Place, decode, encode
 from dep2p.protocols.queues.aging.expiry import lifetime_s
 from dep2p.protocols.queues.attributes import repaired_us
 from dep2p.protocols.queues.message import QueuedMessage
@@ -59,8 +59,6 @@ from dep2p.protocols.queues.range_set import Ranges, as_ranges
 
 _logger = logging.getLogger("dep2p.queues")
 
-T = TypeVar("T")
-Arguments = TypeVarTuple("Arguments")
 
 _REMOVALS_NOTE: Final = "removals"
 _RUNS_NOTE: Final = "runs"
@@ -182,7 +180,7 @@ class LogCopy:
         assert all(each.low <= each.high <= self.indexed for each in self._repaired)
         assert all(earlier.high < later.low for earlier, later in pairwise(self._repaired))
 
-    def _note(self, name: str, default: S) -> S:
+    def _note[S: Struct](self, name: str, default: S) -> S:
         with suppress(KeyError, ProtocolError):
             return decode(self._queue.notes[name], type(default))
         return default
@@ -380,7 +378,7 @@ class LogCopy:
 
     # The stored index
 
-    async def paged(self, use: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
+    async def paged[*Arguments, T](self, use: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
         """Call a function that uses the index. Whenever it needs a page from disk, load that page and call it again."""
         while True:
             try:

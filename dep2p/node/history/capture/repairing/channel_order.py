@@ -7,7 +7,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -34,7 +34,6 @@ from dep2p.types import PeerId
 
 _logger = logging.getLogger("dep2p.queues")
 
-T = TypeVar("T")
 
 _REVIEW_S: Final = 0.2
 """How often a channel that waits for a missing message looks whether it still has to."""
@@ -86,7 +85,7 @@ class ChannelOrders:
 
     # The index
 
-    def look_up(self, channel: CaptureChannel, use: Callable[[LogIndex], T]) -> T:
+    def look_up[T](self, channel: CaptureChannel, use: Callable[[LogIndex], T]) -> T:
         """Use the index, which must include all that the channel has read. Raises OrderUnknownError."""
         read_until = min(channel.position(self._queue.partition_ids[0]).read - 1, self._copy.end)
         if self._copy.indexed >= max(read_until, self._end_at_start):

@@ -8,6 +8,8 @@ from itertools import count, islice, takewhile
 from typing import Final
 from zoneinfo import ZoneInfo
 
+lazy from cronsim import CronSim, CronSimError
+
 from dep2p.protocols.queues.flow.schedule import Timing
 
 _DAY_S: Final = 86_400
@@ -59,8 +61,6 @@ class Timetable:
         every_s, cron = self._timing.every_s, self._timing.cron
         if every_s:
             return map(self._interval_run, count((unix_s - self._first_s) // every_s - direction, direction))
-        from cronsim import CronSim, CronSimError
-
         expression = _UP_TO_SUNDAY.sub(r"\1-7", _NICKNAMES.get(cron, cron))
         try:
             runs = CronSim(expression, datetime.fromtimestamp(unix_s, self._zone), direction < 0)
