@@ -71,6 +71,6 @@ use uv/bin "uv tool"
 uv init -q --bare --python "$work/venv/bin/python" uv-project
 uv add -q --directory uv-project "$repository"
 use uv-project/.venv/bin "uv add"
-poetry -q new --python '>=3.15,<3.16' poetry-project
-POETRY_VIRTUALENVS_IN_PROJECT=true poetry -q -C poetry-project add "$repository"
+poetry -q new --python '>=3.15,<4' poetry-project
+POETRY_VIRTUALENVS_IN_PROJECT=true poetry -q -C poetry-project add "dep2p @ $repository"
 use poetry-project/.venv/bin "Poetry"
