@@ -6,6 +6,7 @@ from typing import Any, get_args, get_origin
 import msgspec
 
 from dep2p.base.encoding.bodies import CONTENT_TYPE, JSON, decoder_of, encode_message, json_bytes
+from dep2p.base.encoding.type_statements import spelled_out
 from dep2p.types import Headers
 
 
@@ -57,6 +58,7 @@ def encode_json_answer(value: object) -> bytes:
 
 def answer_decoder_of(response_type: object) -> Callable[[bytes], object]:
     """Return the function that decodes answers, and raises InvalidBodyError. This one raises ``TypeError``."""
+    response_type = spelled_out(response_type)
     is_whole = response_type is Response or get_origin(response_type) is Response
     decoder = decoder_of((*get_args(response_type), bytes)[0] if is_whole else response_type)
 
