@@ -1,8 +1,10 @@
 """The verbs of the blocking client, against a daemon."""
 
 import asyncio
+import copy
 import gc
 import inspect
+import pickle
 import queue
 import sqlite3
 import subprocess
@@ -295,3 +297,14 @@ def test_a_late_joiner_gets_the_last_values_in_python_and_in_a_shell(client, dat
     with client.subscribe("kept.*", last=True) as messages:
         assert [each.body for each in islice(messages, 2)] == [b"b", b"a"]
     assert dep2p("subscribe", "kept.a", "--last", "--count", "1", "--raw") == "a"
+
+
+def test_a_topic_message_can_be_pickled_and_its_copy_still_blocks(client):
+    with client.subscribe("pickled") as messages:
+        client.publish("pickled", b"pixels", headers={"size": 6})
+        message = next(messages)
+    arrived = pickle.loads(pickle.dumps(message))
+    assert (arrived.body, arrived.headers, arrived.id) == (b"pixels", {"size": 6}, message.id)
+    for copied in (copy.copy(message), copy.deepcopy(message)):
+        with pytest.raises(ValueError, match="answer"):
+            copied.reply(b"")
