@@ -21,7 +21,6 @@ from bench.distance.slow_link import slow_link
 from bench.footprint import footprint
 from bench.gate import gate
 from bench.gateway.benchmark import gateway
-from bench.growth import growth
 from bench.harness.compare import FULL, QUICK, TINY, Run
 from bench.harness.environment import describe
 from bench.harness.processes import UnfinishedRunError, WorkerError
@@ -47,9 +46,6 @@ from bench.reach.matrix import nat
 from bench.reach.recovery import recovery
 from bench.reach.soak import soak
 from bench.realm.benchmark import MEMBERS_MIN, realm
-from bench.rights.cost import rights
-from bench.rights.removal import removal
-from bench.services.benchmark import services
 from bench.spark.benchmark import spark
 from bench.spark.month import spark_month
 from bench.spark.readings import spark_readings
@@ -70,13 +66,7 @@ BENCHES: Mapping[str, tuple[Callable[[Run], Awaitable[list[Result]]], str]] = {
     "mqtt": (mqtt, "MQTT clients on one daemon and on two sites, and 10,000 idle ones, against mosquitto"),
     "request": (request, "100 B there and back, 1 and 64 in flight, against the py-libp2p helper and raw TCP"),
     "notify": (notify, "100 B one way, against an unbatched py-libp2p stream"),
-    "rights": (rights, "requests, notifies and pub/sub with rights by pattern, and sealed, against an open realm"),
-    "removal": (removal, "20 daemons lose a member at work: how fast they learn it, and what still passes"),
     "local": (local, "100 B between two programs of one node, against two nodes over loopback"),
-    "services": (
-        services,
-        "100 B to any of three members, also when one is killed, and to a group of readers",
-    ),
     "distance": (distance, "streams, files, requests and pub/sub at 50 and 200 ms, with loss, against plain TCP"),
     "slow-link": (slow_link, "a small request while a stream fills a link of 2 or 20 Mbit/s with a deep buffer"),
     "nat": (nat, "two homes behind each pair of routers: from the join to the first answer, and the path"),
@@ -88,7 +78,6 @@ BENCHES: Mapping[str, tuple[Callable[[Run], Awaitable[list[Result]]], str]] = {
     "dial": (dial, "a fresh node to a usable connection, against py-libp2p host.connect"),
     "memory": (memory, "resident memory, idle and for each connected peer, against a py-libp2p host"),
     "footprint": (footprint, "the start of a daemon and of commands; a daemon's memory before and after a burst"),
-    "growth": (growth, "a join, an expiry and idling with 10 to 10,000 members; a topic's join with up to 1,000"),
     "realm": (realm, "25 to 300 equal members in virtual time: the bytes of a start, a join, an hour and a publish"),
     "peers": (peers, "requests, one way, bulk and pub/sub, against zenoh, NATS, ZeroMQ, gRPC and iroh"),
     "pubsub": (pubsub, "1 KiB signed, among two and ten processes, and a burst, against js-libp2p and py-libp2p"),

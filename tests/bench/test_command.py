@@ -20,8 +20,8 @@ _FIGURES = {"value", "peer_value", "ratio"}
 _ALWAYS = {"name", "unit", "peer", *_FIGURES}
 _DETAILS = {"p50_ms", "p99_ms", "cpu_us", "fsyncs", "target", "is_reached", "grown_mb", "site_kb", "hub_kb", "readings"}
 _DETAILS |= {"sent_per_s", "sent_bytes", "writes", "connections", "signature_checks", "cpu_ms", "receiver_peak_mb"}
-_MAY_BE_ZERO = ("memory/peer", "growth/hub/idle/10")
-"""Two peers can fit in memory that the process had already, and a tiny run into one tick of its CPU time."""
+_MAY_BE_ZERO = ("memory/peer",)
+"""Two peers can fit in memory that the process had already."""
 _REALM_PUBLISHES = ("first-publish", "mesh", "publish", "first-reliable-publish", "reliable-publish")
 _REALM_EVENTS = ("start", "leave", "join", "idle-hour", *_REALM_PUBLISHES)
 
@@ -72,8 +72,6 @@ NAMES = {
         for each in ("daemon", "status", "command", "version", "idle", "client", "burst", "burst/after")
     }
     | {f"footprint/idle/{who}/{what}" for who in ("alone", "members") for what in ("cpu", "wake-ups-per-s")},
-    "growth": {f"growth/{each}/10" for each in ("table/join", "table/idle-hour", "table/expiry", "topic", "hub/join")}
-    | {f"growth/{each}/10" for each in ("hub/idle", "live/join", "live/spread", "live/idle", "live/leave")},
     "realm": {
         f"realm/{event}/{whose}/{size}" for event in _REALM_EVENTS for whose in ("mean", "busiest") for size in (4, 6)
     },

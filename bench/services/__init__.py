@@ -1,1 +1,0 @@
-"""Requests to any member that offers a service, and topics whose readers share the messages."""
