@@ -56,6 +56,17 @@ async def test_silent_connections_do_not_lock_out_an_honest_peer(two_hosts: Any)
         assert counts["inbound_pending"] <= 128
 
 
+async def test_the_oldest_silent_connection_makes_room_at_the_limit_that_is_set(
+    open_host: Any, eventually: Any
+) -> None:
+    async with open_host(limits=Limits(connections_inbound_pending_max=2, handshake_timeout_s=600)) as host:
+        with ExitStack() as stack:
+            for _ in range(5):
+                stack.enter_context(socket.create_connection(("127.0.0.1", port_of(host))))
+            await eventually(lambda: host.counters().get("inbound_dropped_pending_max") == 3)
+            assert host.counters()["inbound_pending"] == 2
+
+
 async def test_silent_connection_is_closed_after_the_handshake_time(open_host: Any) -> None:
     async with open_host(limits=Limits(handshake_timeout_s=0.3)) as host:
         stream = await trio.open_tcp_stream("127.0.0.1", port_of(host))

@@ -17,12 +17,14 @@ CLOSE, IGNORE = "close", "ignore"
 class StandInCloud:
     """It takes eight filters in a packet, ignores No Local, and knows no private bridges.
 
-    ``judge`` answers each message with 0, a reason code, CLOSE or IGNORE.
+    ``judge`` answers each message with 0, a reason code, CLOSE or IGNORE. ``tls`` is the context of a server.
     """
 
-    def __init__(self, judge=lambda _message: 0, limits=b""):
-        self.judge, self.limits, self.login_code = judge, limits, 0
+    def __init__(self, judge=lambda _message: 0, limits=b"", tls=None):
+        self.judge, self.limits, self.login_code, self._tls = judge, limits, 0, tls
         self.taken, self.filters, self.connects = [], {}, 0
+        self.logins = []
+        """The stream and the body of each CONNECT."""
         self._writing = trio.Lock()
 
     @property
@@ -33,6 +35,8 @@ class StandInCloud:
     async def running(self):
         async def dial(_host, _port):
             ours, theirs = trio.testing.memory_stream_pair()
+            if self._tls:
+                theirs = trio.SSLStream(theirs, self._tls, server_side=True, https_compatible=True)
             nursery.start_soon(self._serve, RawClient(theirs, 5))
             return ours
 
@@ -64,6 +68,7 @@ class StandInCloud:
 
     def _answer(self, link, first, body):
         if first == 0x10:
+            self.logins.append((link.stream, body))
             link.version = body[6]
             code = 1 if link.version > 5 else self.login_code
             return packet(0x20, bytes([0, code]) + sized(self.limits) * (link.version == 5))

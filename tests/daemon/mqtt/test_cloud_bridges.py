@@ -179,6 +179,26 @@ async def test_the_state_topic_follows_the_connection(autojump_clock, topic):
         assert (await reader.payloads(wait_s=20), cloud.payloads) == ([b"1", b"0"], [b"1"])
 
 
+async def test_a_local_state_reaches_the_other_broker_neither_as_a_message_nor_as_a_will(autojump_clock):
+    topic = "$SYS/broker/connection/farm/state"
+    async with StandInCloud().running() as cloud, bridged(state_topic=topic, state_is_local=True) as (site,):
+        assert await (await site.subscriber(topic)).payloads(wait_s=20) == [b"1"]
+        ((_, connect),) = cloud.logins
+        assert cloud.payloads == [] and topic.encode() not in connect
+
+
+async def test_prefixes_are_exchanged_in_both_directions(autojump_clock):
+    topics = [{"filter": "#", "direction": "both", "local_prefix": "here/", "remote_prefix": "farm/7/"}]
+    async with StandInCloud().running() as cloud, bridged(topics=topics) as (site,):
+        await send(site, "here/a", b"up")
+        await drained(site)
+        assert [(each.topic, each.payload) for each in cloud.taken] == [("farm/7/a", b"up")]
+        reader = await site.subscriber("here/b")
+        cloud.publish("farm/7/b", b"down")
+        await cloud.flush()
+        assert await reader.payloads(wait_s=5) == [b"down"]
+
+
 @pytest.mark.parametrize(
     ("topic", "properties"),
     [("both/" + "x" * 2_000, b""), ("both/a", b"\x09" + string(bytes(30_000))), ("both/a", b"\x08" + string("r/#"))],

@@ -154,12 +154,15 @@ async def test_an_mpub_of_too_many_messages_is_refused_before_it_is_read_apart(a
         assert (await client.ask("MPUB t", mpub(most + 1))).startswith(f"E_BAD_BODY MPUB of {most + 1} messages")
 
 
-async def test_one_connection_makes_topics_at_a_rate(autojump_clock: Clock) -> None:
-    async with nsq_world() as world:
+@pytest.mark.parametrize(
+    ("config", "wait_s"), [(NsqConfig(), 2), (NsqConfig(topics_per_s=4), 10)], ids=["default", "4"]
+)
+async def test_one_connection_makes_topics_at_a_rate(autojump_clock: Clock, config: NsqConfig, wait_s: int) -> None:
+    async with nsq_world(config=config) as world:
         client, started_s = await world.client(), trio.current_time()
         for number in range(TOPICS_BURST + 40):
             assert await client.ask(f"PUB t{number}", b"x") == "OK"
-        assert 1.9 <= trio.current_time() - started_s <= 2.2
+        assert 0.95 * wait_s <= trio.current_time() - started_s <= 1.1 * wait_s
         assert world.server.counts["topics_waited"] >= 1
         started_s = trio.current_time()
         other = await world.client()
