@@ -1,4 +1,4 @@
-"""How hard the fast tests search. `make test-long` runs them again with `DEP2P_TEST_SEED`, and then in full."""
+"""How hard the fast tests search. `make search` runs them again with `DEP2P_TEST_SEED`, and then in full."""
 
 import os
 

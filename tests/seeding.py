@@ -1,7 +1,7 @@
 """Makes a fast test take the same course in each run. Its name and `DEP2P_TEST_SEED` decide which.
 
 The seed gives dep2p's randomness. While a jumping clock runs, it also gives the order of tasks, dep2p's clocks follow
-the virtual one, and blocking work runs in the event loop. `make test` then uses the fast loop, and `make test-long`
+the virtual one, and blocking work runs in the event loop. `make test` then uses the fast loop, and `make search`
 uses trio's own.
 """
 

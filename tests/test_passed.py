@@ -1,43 +1,67 @@
-"""`.ci/run` repeats no test that `make test` has passed, and leaves out no other."""
-
-import os
-import subprocess
-import sys
-from pathlib import Path
+"""`.ci/run` and a resumed `make test-long` repeat no test that has passed, and leave out no other."""
 
 import pytest
 
-TESTS = """
-import pathlib, pytest
+from tests.pytest_runs import run_pytest, write_tests
 
-def note(name):
-    with open("runs", "a") as file:
-        print(name, file=file)
+pytestmark = pytest.mark.real
 
+OVERLAPPING = """
 def test_first():
-    note("first")
+    pass
 
-def test_with_a_program():
+def test_program():
     if not pathlib.Path("program").exists():
         pytest.skip("the program is missing")
-    note("program")
 
 def test_slow():
-    note("slow")
+    pass
+"""
+STOPPED = """
+@pytest.fixture
+def leak():
+    yield
+    assert pathlib.Path("fixed").exists()
+
+def test_first():
+    pass
+
+def test_unfixed():
+    pytest.xfail("a known limit")
+
+def test_failing():
+    assert pathlib.Path("fixed").exists()
+
+def test_leaking(leak):
+    pass
+
+def test_killed():
+    if not pathlib.Path("fixed").exists():
+        os.kill(os.getpid(), 9)
 """
 
 
-@pytest.mark.real
+def run(folder, *words):
+    (folder / "passed").touch()
+    done, names = run_pytest(folder, "-p", "tests.passed", "--passed=passed", *words)
+    return done.returncode, sorted(names)
+
+
 @pytest.mark.parametrize("workers", ["0", "2"])
 def test_the_second_command_runs_what_the_first_has_left_out_or_skipped(tmp_path, workers):
-    def run(*words):
-        env = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1]), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-        plugins = ["-p", "xdist.plugin", "-n", workers, "-p", "tests.passed", "--passed=passed"]
-        subprocess.run([sys.executable, "-m", "pytest", *plugins, *words], cwd=tmp_path, env=env, check=True)
-        return sorted((tmp_path / "runs").read_text().split())
-
-    (tmp_path / "test_some.py").write_text(TESTS)
-    (tmp_path / "passed").touch()
-    assert run("-k", "not slow") == ["first"]
+    write_tests(tmp_path, OVERLAPPING)
+    assert run(tmp_path, "-n", workers, "-k", "not slow") == (0, ["first", "program"])
     (tmp_path / "program").touch()
-    assert run() == ["first", "program", "slow"]
+    assert run(tmp_path, "-n", workers) == (0, ["program", "slow"])
+    assert run(tmp_path, "-n", workers) == (0, [])
+
+
+def test_a_killed_run_resumes_with_what_has_not_passed(tmp_path):
+    write_tests(tmp_path, STOPPED)
+    assert run(tmp_path)[0] == -9
+    (tmp_path / "fixed").touch()
+    assert run(tmp_path) == (0, ["failing", "killed", "leaking"])
+
+
+def test_a_first_run_without_tests_fails(tmp_path):
+    assert run(tmp_path) == (pytest.ExitCode.NO_TESTS_COLLECTED, [])

@@ -42,6 +42,7 @@ PINNED_FILES = sorted(PINNED.glob("*.json"))
 LONG_FILES = [pytest.param(each, marks=pytest.mark.long) for each in sorted(PINNED.glob("long/*.json"))]
 
 
+@pytest.mark.pinned
 @pytest.mark.parametrize("path", [*PINNED_FILES, *LONG_FILES], ids=lambda path: path.stem)
 def test_a_pinned_plan_keeps_the_contract(path):
     history = simulate(read_plan(path))
@@ -51,6 +52,7 @@ def test_a_pinned_plan_keeps_the_contract(path):
 
 
 @pytest.mark.long
+@pytest.mark.pinned
 @pytest.mark.parametrize("path", sorted(PINNED.glob("unfixed/*.json")), ids=lambda path: path.stem)
 def test_an_unfixed_plan_has_only_the_breach_that_it_is_named_after(path):
     breaches = breaches_of(simulate(read_plan(path)))

@@ -20,7 +20,8 @@ def test_each_kept_input_and_each_earlier_finding_is_stood(name: str) -> None:
 @pytest.mark.fuzz
 @pytest.mark.parametrize("name", list(TARGETS))
 @pytest.mark.long
-def test_no_input_ends_in_an_error_that_is_not_promised(name: str) -> None:
+def test_no_input_ends_in_an_error_that_is_not_promised(name: str, record_property) -> None:
+    record_property("pin", f"add its input as a line to tests/kinds/fuzz/findings/{name}.txt")
     seconds = float(os.environ.get("DEP2P_FUZZ_S", "2"))
     try:
         report = fuzz(name, TARGETS[name], seconds, random.Random(seed_of(name)))

@@ -13,7 +13,7 @@ from tests.simulation.real import RealWorld
 
 
 @pytest.mark.long_except("0")
-@pytest.mark.parametrize("seed", [*range(20), 69])
+@pytest.mark.parametrize("seed", [*range(20), pytest.param(69, marks=pytest.mark.pinned)])
 def test_no_honest_member_is_shut_out(seed):
     play = simulate_meshes(mesh_plan_of(seed))
     assert play.breaches() == []

@@ -4,15 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from tests.effort import IS_FULL_RUN
 from tests.seeding import seed_of
 from tests.simulation.queues.__main__ import _outcome, _sum_up, main
 from tests.simulation.queues.contract import account_of, breaches_of
 from tests.simulation.queues.faults import Faults
 from tests.simulation.queues.plan import queue_plan_of
 from tests.simulation.queues.story import simulate_queue
-
-FIRST_OF_MANY = seed_of("queues") if IS_FULL_RUN else 1_000
 
 
 def check(seed):
@@ -22,17 +19,24 @@ def check(seed):
     assert any(run.is_done for job in history.jobs.values() for run in job.runs)
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(24), 71_200_039, 71_200_086, 174_096, 174_098, 179_095, 179_098, 192_192, 1_992_971_844]
-)
+@pytest.mark.parametrize("seed", range(24))
 def test_a_seed_keeps_the_rules(seed):
     check(seed)
 
 
+@pytest.mark.parametrize("seed", [71_200_039, 71_200_086, 174_096, 174_098, 179_095, 179_098, 192_192, 1_992_971_844])
+def test_a_seed_that_has_shown_a_fault_keeps_the_rules(seed):
+    check(seed)
+
+
+@pytest.mark.search
 @pytest.mark.long
 @pytest.mark.parametrize("number", range(500))
-def test_a_further_seed_keeps_the_rules(number):
-    check(FIRST_OF_MANY + number)
+def test_a_new_seed_keeps_the_rules(number, record_property):
+    seed = seed_of("queues") + number
+    record_property("repeat", f".venv/bin/python -m tests.simulation.queues --seed {seed} --verbose")
+    record_property("pin", f"add {seed:_} to the seeds of test_a_seed_that_has_shown_a_fault_keeps_the_rules")
+    check(seed)
 
 
 @pytest.mark.long
