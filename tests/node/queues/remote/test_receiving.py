@@ -22,7 +22,7 @@ from dep2p.errors import (
 )
 from dep2p.node.queues.remote import abandoned_receives as queue_receiving
 from dep2p.node.queues.remote.abandoned_receives import Receivings
-from dep2p.protocols.queues.admin import AdminReply, AdminRequest, EndReceive, R, ReceivedMessages, ReceiveMessages
+from dep2p.protocols.queues.admin import AdminReply, AdminRequest, EndReceive, ReceivedMessages, ReceiveMessages
 
 Clock = trio.testing.MockClock
 REQUEST = ReceiveMessages(queue="q", channel="c", attempt_id="a", count=1, invisible_s=60.0)
@@ -38,7 +38,7 @@ class Far:
         self.hangs = False
         self.is_reached = True
 
-    async def ask(self, request: AdminRequest[R], *, on_sent: Callable[[], None] | None = None) -> R:
+    async def ask[R: AdminReply](self, request: AdminRequest[R], *, on_sent: Callable[[], None] | None = None) -> R:
         self.asked.append(request)
         if on_sent is not None and self.is_reached:
             on_sent()
