@@ -13,6 +13,7 @@ from tests.host.long_jobs_setup import HOUR_S, greet, quiet_jobs
 from tests.host.wires import open_wires, paths
 
 
+@pytest.mark.long_except("direct-full-1.2", "relayed-leaves-1.2")
 @pytest.mark.parametrize("hours", [1.2, pytest.param(24, marks=[pytest.mark.long, pytest.mark.timeout(900)])])
 @pytest.mark.parametrize("leaf", [False, True], ids=["full", "leaves"])
 @pytest.mark.parametrize("path", ["direct", "relayed"])

@@ -57,6 +57,7 @@ def test_a_service_that_restarts_gets_what_was_published_meanwhile(group):
     assert got == published
 
 
+@pytest.mark.long_except("same-None", "older-crew")
 @pytest.mark.parametrize("group", [None, "crew"])
 @pytest.mark.parametrize("old", [(), pytest.param((1,), marks=pytest.mark.real)], ids=["same", "older"])
 def test_a_reader_that_ends_for_good_delays_no_receipt_and_leaves_nothing(group, old):

@@ -34,6 +34,7 @@ def test_the_checker_finds_a_late_service_that_is_not_told(monkeypatch):
     assert kinds_of_breaches("program", 340) == ["restart without a gap: program"]
 
 
+@pytest.mark.long_except("0-240-False-None", "1-40-False-crew", "1-40-True-None")
 @pytest.mark.real
 @pytest.mark.parametrize("group", [None, "crew"])
 @pytest.mark.parametrize(("old", "pause_s", "is_upgraded"), [(0, 240, False), (1, 40, False), (1, 40, True)])

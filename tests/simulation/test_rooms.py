@@ -220,10 +220,10 @@ def test_a_call_that_waits_for_a_missing_program_holds_up_no_other(monkeypatch, 
     "plan",
     [
         RoomPlan(0, "subscriber", is_author_leaf=False),
-        RoomPlan(1, "subscriber", is_author_leaf=True),
-        RoomPlan(2, "capture", is_author_leaf=True),
+        pytest.param(RoomPlan(1, "subscriber", is_author_leaf=True), marks=pytest.mark.long),
+        pytest.param(RoomPlan(2, "capture", is_author_leaf=True), marks=pytest.mark.long),
         RoomPlan(3, "sends", is_author_leaf=False),
-        RoomPlan(4, "subscriber", is_author_leaf=False, ttl_s=20 * DAY_S),
+        pytest.param(RoomPlan(4, "subscriber", is_author_leaf=False, ttl_s=20 * DAY_S), marks=pytest.mark.long),
     ],
     ids=str,
 )

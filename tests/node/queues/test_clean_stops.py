@@ -51,6 +51,16 @@ async def _members(opening):
             yield broker, worker
 
 
+@pytest.mark.long_except(
+    "node-normal-0-alone",
+    "node-fifo-2-with a colleague",
+    "node-loop-2-alone",
+    "node-exclusive loop-0-with a colleague",
+    "client-normal-2-with a colleague",
+    "client-fifo-0-alone",
+    "client-loop-0-with a colleague",
+    "client-exclusive loop-2-alone",
+)
 @pytest.mark.parametrize("has_colleague", [False, True], ids=["alone", "with a colleague"])
 @pytest.mark.parametrize("shards", [0, 2])
 @pytest.mark.parametrize("kind", ["normal", "fifo", "loop", "exclusive loop"])

@@ -65,6 +65,7 @@ def test_a_deadly_message_is_named_and_fails_and_the_later_ones_get_through(kind
     play(script)
 
 
+@pytest.mark.long_except("group")
 @pytest.mark.parametrize("kind", ["send", "seat", "group"])
 def test_the_sender_names_a_deadly_message_that_none_follows_and_its_drop_ends_the_crashes(kind):
     async def script(stage):
@@ -82,6 +83,7 @@ def test_the_sender_names_a_deadly_message_that_none_follows_and_its_drop_ends_t
     play(script)
 
 
+@pytest.mark.long_except("send")
 @pytest.mark.parametrize("kind", ["send", "seat", "group"])
 def test_a_program_that_dies_on_everything_for_twenty_minutes_loses_nothing(kind):
     async def script(stage):
@@ -194,6 +196,7 @@ class Embedder:
             await self._stage.start(1)
 
 
+@pytest.mark.long_except("seat")
 @pytest.mark.parametrize("kind", ["send", "seat"])
 def test_the_sender_names_the_message_that_kills_a_program_with_its_embedded_node(kind):
     async def script(stage):

@@ -19,6 +19,7 @@ def check(seed):
     assert any(run.is_done for job in history.jobs.values() for run in job.runs)
 
 
+@pytest.mark.long_except("0", "1", "2", "3", "4", "5")
 @pytest.mark.parametrize("seed", range(24))
 def test_a_seed_keeps_the_rules(seed):
     check(seed)

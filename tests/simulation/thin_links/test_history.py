@@ -235,6 +235,7 @@ async def test_an_idle_reader_costs_little(team):
     assert team.received.total() < 50_000
 
 
+@pytest.mark.long_except("False")
 @pytest.mark.parametrize("has_archive", [False, True])
 @in_team
 async def test_a_copy_that_sleeps_past_a_retention_reports_no_loss(team, has_archive):
@@ -262,6 +263,7 @@ async def only_here(client):
     return info.unconfirmed
 
 
+@pytest.mark.long_except("the office keeps less")
 @pytest.mark.parametrize(
     ("office_s", "refused"), [(86_400, 0), (100, 2)], ids=["equal copies", "the office keeps less"]
 )

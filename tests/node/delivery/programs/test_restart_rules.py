@@ -229,6 +229,7 @@ def test_a_publish_waits_for_its_only_reader_to_restart_and_says_so(tmp_path, op
     run_at_a_site(story, tmp_path)
 
 
+@pytest.mark.long_except("service")
 @SERVICE_AND_GROUP
 def test_a_restarting_only_reader_does_not_slow_its_publisher_down(tmp_path, options):
     async def story(site):
