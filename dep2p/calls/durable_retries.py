@@ -8,7 +8,6 @@ lazy import anyio
 
 from dep2p.base.encoding.typed_handlers import Handler
 from dep2p.base.seams import time
-from dep2p.calls.earlier_failures import EarlierFailures, is_marked_as_retry
 from dep2p.calls.topics import BaseSubscription, MessageLeft
 from dep2p.errors import HandlerError, InvalidBodyError, is_deliberate
 from dep2p.topic_types import SETBACK_ATTEMPTS_MAX, LineStart, LoneRetry, OrderBy, Setback, SetbackKind, TopicMessage
@@ -45,7 +44,6 @@ class RetriedHandler:
         messages: BaseSubscription,
     ) -> None:
         self._handler = handler
-        self._without_lines = EarlierFailures(handler)
         self._topic = topic
         self._order_by: OrderBy | None = order_by
         self._retry_delay_s = retry_delay_s
@@ -62,46 +60,34 @@ class RetriedHandler:
         key = self._order_by and getattr(message, self._order_by)
         if type(message) is LineStart:
             self._stopped.discard(key)
-        elif key in self._stopped and self._has_lines() and type(message) is not LoneRetry:
+        elif key in self._stopped and type(message) is not LoneRetry:
             raise self._not_handled("waits", 0, None)
-        handler = self._handler if self._has_lines() else self._without_lines
         try:
-            await handler(message)
+            await self._handler(message)
         except Exception as error:
             try:
-                await self._retry(handler, message, key, error)
+                await self._retry(message, key, error)
             finally:
                 self._unpassed.pop(message.id, None)
         if self._unpassed and self._order_by is None and type(message) is not LoneRetry:
             self._unpassed = {each: topic for each, topic in self._unpassed.items() if topic != message.topic}
 
-    def _has_lines(self) -> bool:
-        return self._messages._takes_setbacks()  # pyright: ignore[reportPrivateUsage]
-
     def _not_handled(self, kind: SetbackKind, attempts: int, cause: Exception | None) -> NotHandled:
         return NotHandled(Setback(kind, self._order_by or "", min(attempts, SETBACK_ATTEMPTS_MAX)), cause)
 
-    async def _retry(self, handler: Handler, message: TopicMessage, key: object, error: Exception) -> None:
+    async def _retry(self, message: TopicMessage, key: object, error: Exception) -> None:
         """Go on after the first failure of a message."""
-        earlier = self._without_lines if handler is self._without_lines else None
-        is_alone = type(message) is LoneRetry or (earlier is not None and is_marked_as_retry(message))
         is_new, began_s = type(message) is not LineStart, time.monotonic()
         until_s = began_s + (min(_PATIENCE_S, (began_s - self._gave_up_s) * _WAITING_SHARE) if is_new else 0.0)
-        if earlier is not None:
-            until_s = max(until_s, began_s + earlier.patience_s())
         self._unpassed[message.id], was_passed, attempts = message.topic, False, 1
         while True:
             is_invalid = isinstance(error, InvalidBodyError) and not error._is_received  # pyright: ignore[reportPrivateUsage]
             if is_deliberate(error) or is_invalid:
-                self._without_lines.forget(message)
                 raise error if is_deliberate(error) else self._not_handled("invalid", attempts, error)
-            now_s, delay_s = time.monotonic(), self._delay_s(error)
-            is_given_up = delay_s is None and now_s >= until_s
-            if earlier is not None and (is_alone or is_given_up):
-                earlier.keep(message)
-            if is_alone:
+            if type(message) is LoneRetry:
                 raise self._not_handled("bad", attempts, error)
-            if is_given_up:
+            now_s, delay_s = time.monotonic(), None if isinstance(error, HandlerError) else self._retry_delay_s
+            if delay_s is None and now_s >= until_s:
                 self._gave_up_s = now_s if is_new else self._gave_up_s
                 if not was_passed:
                     self._stopped.add(key)
@@ -113,18 +99,11 @@ class RetriedHandler:
             await self._pause(delay_s or min(_FIRST_PAUSE_S * attempts**2, until_s - now_s + 0.001))
             was_passed, attempts = message.id not in self._unpassed, attempts + 1
             try:
-                await handler(message)
+                await self._handler(message)
             except Exception as again:
                 error = again
             else:
                 return
-
-    def _delay_s(self, error: Exception) -> float | None:
-        """Return the pause between retries that have no end; None if the message may be set aside."""
-        if self._retry_delay_s is not None and not isinstance(error, HandlerError):
-            return self._retry_delay_s
-        # A daemon without lines would let the key's later messages pass.
-        return _PATIENCE_S / 10 if self._order_by is not None and not self._has_lines() else None
 
     async def _pause(self, pause_s: float) -> None:
         """Raises `MessageLeft` when the subscription ends: a late retry would undo the work of its successor."""

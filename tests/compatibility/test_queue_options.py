@@ -11,7 +11,7 @@ from dep2p.protocols.queues.registry.codec import decode_value
 from dep2p.storage.sqlite.store import SqliteStore
 from dep2p.testing import MemoryNetwork
 from tests.compatibility.conftest import COMMITS
-from tests.simulation.previous_release import imported_release
+from tests.simulation.previous_release import PREVIOUS_RELEASE, imported_release
 
 OPEN = {"max_attempts", "delay_max_s", "dead_items_max", "order"}
 MADE = {
@@ -68,10 +68,8 @@ async def test_the_options_and_notes_of_a_store_become_nulls(autojump_clock, tmp
 
 
 @pytest.mark.parametrize("name", ["plain", "same"])
-async def test_a_shard_keeps_its_choices_on_its_way_to_the_previous_release_and_back(
-    autojump_clock, tmp_path, old, name
-):
-    network = MemoryNetwork()
+async def test_a_shard_keeps_its_choices_on_its_way_to_the_previous_release_and_back(autojump_clock, tmp_path, name):
+    network, old = MemoryNetwork(), imported_release(PREVIOUS_RELEASE)
     async with (
         node_of(dep2p, network, None, tmp_path / "new") as new,
         node_of(old, network, new.invite(shared_secret=True), tmp_path / "old", 1) as earlier,

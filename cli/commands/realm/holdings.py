@@ -17,11 +17,8 @@ ForceOption = Annotated[
 ]
 
 
-async def holdings_of(run: Invocation, client: "Client", realm: str | None, peers: Sequence[str]) -> list[str]:
+async def holdings_of(client: "Client", realm: str | None, peers: Sequence[str]) -> list[str]:
     """Return a sentence for each holding of these members, with the command that moves it."""
-    if peers and (await client.status()).version.startswith("0.15."):
-        run.advise("this daemon cannot tell whether a member has shards or captures: upgrade it")
-        return []
     return [
         f"{short_peer(peer)} has {each.what}. To move it first: {each.command}"
         for peer in peers

@@ -107,7 +107,7 @@ def remove(
     async def body(client: "Client") -> None:
         before = await client.governance(realm).ledger()
         found = await find_member(client, before, peer)
-        confirm_cutting_off(run, await holdings_of(run, client, realm, [found]), force=force)
+        confirm_cutting_off(run, await holdings_of(client, realm, [found]), force=force)
         after = await client.governance(realm).remove(found, reason=reason, authority=key)
         await _report(run, client, before, after, f"removed {found}")
 
@@ -135,7 +135,7 @@ def rotate(
     async def body(client: "Client") -> None:
         before = await client.governance(realm).ledger()
         peers = [await find_member(client, before, text) for text in without or ()]
-        confirm_cutting_off(run, await holdings_of(run, client, realm, peers), force=force)
+        confirm_cutting_off(run, await holdings_of(client, realm, peers), force=force)
         after = await client.governance(realm).rotate(without=peers, authority=key)
         await _report(run, client, before, after, "rotated" + (f" without {', '.join(peers)}" if peers else ""))
 

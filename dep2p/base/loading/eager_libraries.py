@@ -14,7 +14,7 @@ def keep_libraries_eager() -> None:
         return
     of_program = sys.get_lazy_imports_filter()
 
-    def is_lazy(importer: str, imported: str, names: tuple[str, ...] | None) -> bool:
+    def is_lazy(importer: str | None, imported: str, names: tuple[str, ...] | None) -> bool:
         is_exempt = str(importer).partition(".")[0] in _EAGER
         return not is_exempt and (of_program is None or of_program(importer, imported, names))
 

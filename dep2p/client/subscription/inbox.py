@@ -54,8 +54,6 @@ class SubscriptionInbox:
         self.confirmer: FeedConfirmer | None = None
         self.confirms_each: bool = False
         """Whether publishers wait for messages of the current batch. See `ConfirmLine.each`."""
-        self.takes_setbacks: bool = False
-        """Whether the latest daemon lets later messages wait for a failed one. See `ConfirmLine.lines`."""
         self._handled = HandledMessages()
         self._turn_at_s = -math.inf
         self._slow_watch: RecoveryTask[None] | None = None
@@ -82,8 +80,7 @@ class SubscriptionInbox:
 
     def begin_connection(self, first: ConfirmLine) -> FeedConfirmer:
         """Create the confirmer of a connection from its first line."""
-        self.takes_setbacks = first.lines is True
-        self.confirmer = FeedConfirmer(self._transport, first.confirm, self.unread, takes_setbacks=self.takes_setbacks)
+        self.confirmer = FeedConfirmer(self._transport, first.confirm, self.unread, takes_setbacks=first.lines is True)
         return self.confirmer
 
     def note_request(self, line: ConfirmLine) -> None:

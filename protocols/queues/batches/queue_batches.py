@@ -57,7 +57,7 @@ _ROW_BYTES: Final = 64
 """About what a store needs for an outcome besides its value."""
 _SEAL_BYTES: Final = 4_096
 """Room for the seal of the largest result."""
-_NO_VALUE: Final = "it was finished without a value: by finish(), an acknowledgement, or a worker of dep2p 0.15"
+_NO_VALUE: Final = "it was finished without a value: by finish() or an acknowledgement"
 _DROPPED: Final = b"it expired, or was cancelled, emptied, filtered out or left without its channel"
 
 _FIRST_SEQ: Final = attrgetter("first_seq")

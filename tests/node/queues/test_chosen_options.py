@@ -88,10 +88,7 @@ async def test_an_object_does_not_take_the_nodes_attempts_and_a_mapping_does(aut
         assert [(each.options.max_attempts, each.chosen) for each in infos] == [(5, ()), (3, ())]
 
 
-def test_a_choice_is_also_read_where_the_previous_release_sends_it():
+def test_a_choice_travels_in_a_field_of_its_own():
     request = CreateQueue(queue="jobs", chosen=("max_attempts",))
     assert encode_admin(request) == b'{"op":"create","queue":"jobs","chosen":["max_attempts"]}'
-    assert (
-        parse_request(decode_admin(b'{"op":"create","queue":"jobs","extensions":{"chosen":["max_attempts"]}}'))
-        == request
-    )
+    assert parse_request(decode_admin(encode_admin(request))) == request

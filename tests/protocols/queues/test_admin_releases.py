@@ -3,13 +3,18 @@
 import pytest
 
 from dep2p.errors import ProtocolError, QueueNotFoundError
-from dep2p.protocols.queues.admin import DescribeQueue
+from dep2p.protocols.queues.admin import CreateChannel, DescribeQueue
 from dep2p.protocols.queues.wire.admin import decode_admin, explained_refusal, parse_request
 
 
 def test_optional_fields_of_a_later_release_do_not_refuse_a_request():
     payload = b'{"op": "info", "queue": "jobs", "extensions": {"detail": 2}}'
     assert parse_request(decode_admin(payload)) == DescribeQueue(queue="jobs")
+
+
+def test_a_field_is_also_read_where_wire_level_16_sends_it():
+    payload = b'{"op": "create_channel", "queue": "jobs", "channel": "red", "extensions": {"drop_unmatched": true}}'
+    assert parse_request(decode_admin(payload)) == CreateChannel(queue="jobs", channel="red", drop_unmatched=True)
 
 
 @pytest.mark.parametrize(

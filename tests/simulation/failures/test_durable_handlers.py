@@ -3,7 +3,6 @@
 import re
 import shlex
 
-import msgspec
 import pytest
 import trio
 
@@ -11,7 +10,7 @@ from dep2p import Lagged
 from dep2p.errors import ProtocolError
 from dep2p.gossipsub.headers import APP_ENTRIES_MAX
 from dep2p.node.history.capture.reading import set_aside
-from dep2p.protocols.capture import aside, wire
+from dep2p.protocols.capture import aside
 from tests.simulation.failures.programs import Service, capture, durable, publish, texts
 from tests.simulation.scripted import play
 
@@ -439,7 +438,7 @@ def test_a_retry_frees_a_key_and_keeps_its_order():
     play(script)
 
 
-def test_a_retry_says_why_the_reader_cannot_be_asked(monkeypatch):
+def test_a_retry_says_why_the_reader_cannot_be_asked():
     async def refused(stage, why):
         async with stage.program(1, "operator") as client:
             with pytest.raises(ProtocolError, match=why):
@@ -449,9 +448,6 @@ def test_a_retry_says_why_the_reader_cannot_be_asked(monkeypatch):
         await capture(stage)
         service = durable(stage, 1, storing([], {0}))
         await publish(stage, [0], pause_s=100)
-        with monkeypatch.context() as patched:  # as in dep2p 0.15.0
-            patched.setattr(wire, "_REQUESTS", msgspec.msgpack.Decoder(wire.Open | wire.ReadLog | wire.Save))
-            await refused(stage, "too old for a retry: upgrade it")
         service.end()
         await trio.sleep(60)
         await refused(stage, "no program is reading 'd': start it")

@@ -50,7 +50,7 @@ def _finding(own: PeerId | None, realm: str, name: AsideCondition) -> Attention:
             f"Fix its handler, or what that needs; the messages then come again. `dep2p queue durable failed {words}` "
             f"lists the failed ones, and `dep2p queue durable drop {words}` gives them up."
         )
-    else:  # no copy has answered, or it runs dep2p 0.15.0
+    else:  # no copy has answered
         todo = "Fix its handler, or what that needs; the messages then come again. Its program's log has the errors."
     return Attention(
         kind="delays", level="warn", text=text, todo=todo, table="queues", filter=name.queue, set_aside=place

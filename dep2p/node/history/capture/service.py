@@ -109,8 +109,6 @@ _REVIEW_S: Final = 2.0
 _READS_KIND: Final = "$dep2p/capture-reads"
 """The announcement of the topics that a capturing member's programs subscribe to. Pub/sub cannot tell, since it shows
 the capture as a subscriber too."""
-_REPAIRS_KIND: Final = "$dep2p/capture-repairs"
-"""Announces that a member compares its captures with other copies. Only nodes of 0.15.0 read it."""
 _READS_BYTES: Final = 256
 _REQUESTS_MAX: Final = 8_192
 _ANSWER_S: Final = 10.0
@@ -423,7 +421,6 @@ class Captures:
             for kind in CAPTURE_KINDS.values():
                 if self._membership.announce(kind, [each.pattern for each in captures if each.kind == kind]):
                     self._counts["announcements_failed"] += 1
-            self._membership.announce(_REPAIRS_KIND, [">"] if captures else [])
             topics = self._pubsub.topics_by_name.items() if captures else ()
             read = sorted(name for name, topic in topics if topic.subscriptions)
             self._membership.announce(

@@ -1,7 +1,7 @@
 """Keeps a shard from being deleted as if it were a queue, which would break its distributed queue.
 
-A controller deletes its shards with ``force``. A broker of 0.15.0 obeys the node of a shard's controller without it,
-also if an operator there is asking, so the sending node checks too.
+A controller deletes its shards with ``force``. The sending node checks too, so that a member who may not administer
+the shard also learns which queue to delete.
 """
 
 from collections.abc import Awaitable, Callable

@@ -3,7 +3,7 @@
 Nothing is stored, since a subscription that starts later gets those messages first anyway.
 """
 
-from dep2p.errors import Dep2pError, HandlerError
+from dep2p.errors import Dep2pError
 from dep2p.node.history.capture.positions.saved_positions import PositionNote
 from dep2p.node.history.capture.sources import CaptureSource, Sources
 from dep2p.protocols.capture.aside import encode_keys
@@ -27,11 +27,6 @@ async def ask_for_retry(sources: Sources, capture: Capture, note: PositionNote, 
     reader = f"the member {note.member}, which reads {note.name!r},"
     try:
         reply = await sources.ask(CaptureSource(PeerId(note.member), capture), request, RetryBegun)
-    except HandlerError:  # it cannot decode the request
-        raise ValueError(
-            f"{reader} runs a dep2p that is too old for a retry: upgrade it, or restart its program, which then gets "
-            "the messages first"
-        ) from None
     except Dep2pError as error:
         raise ValueError(f"{reader} does not answer: start it and its program ({error})") from None
     if not reply.is_subscribed:

@@ -296,7 +296,7 @@ class History:
         kept = self.positions.put(owner, request, self._engine.wall_us())
         await self.names.hold_set_aside()
         await self._engine.flush()
-        reply = Saved(kept.epoch, kept.dropped, takes_differences=True, dropped_keys=kept.dropped_keys)
+        reply = Saved(kept.epoch, kept.dropped, dropped_keys=kept.dropped_keys)
         if self.positions.set_aside and (name_id := self.positions.id_of(owner, request)) in self.positions.set_aside:
             return replace(reply, queue=self._queue.name, selector=self.positions.selector(name_id, request.durable))
         return reply
