@@ -32,7 +32,7 @@ PACING = {
     "protocols.capture.differences": ("WHOLE_BYTES_MAX",),
     "protocols.capture.shadows": ("_NEARBY_SEQS",),
     "node.history.capture.reading.durable": ("_SAVE_INTERVAL_S",),
-    "node.history.capture.recording.history": ("_PAGE_ITEMS",),
+    "node.history.capture.recording.log_loader": ("_PAGE_ITEMS",),
     "node.history.capture.repairing.repair": ("INTERVAL_S",),
     "node.pubsub.joined_topics": ("_MATCHED_MAX",),
     "node.history.retained.exchange": ("_COMPARE_S",),

@@ -46,7 +46,7 @@ async def publish(client, numbers, size_bytes=0, wait_for=1):
 def short_long_jobs(monkeypatch):
     """Let a hundred messages count as a long backlog, and make pages of 25."""
     monkeypatch.setattr("dep2p.node.history.capture.repairing.repair.LONG_JOB_ITEMS", 100)
-    monkeypatch.setattr("dep2p.node.history.capture.recording.history._PAGE_ITEMS", 25)
+    monkeypatch.setattr("dep2p.node.history.capture.recording.log_loader._PAGE_ITEMS", 25)
 
 
 class HangingCopies:

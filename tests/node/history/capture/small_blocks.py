@@ -18,7 +18,7 @@ SIZES = {
     "node.history.capture.index.log_copy._LONG_BACKLOG": 16,
     "node.history.capture.index.log_copy._SHORT_BACKLOG": 4,
     "node.history.capture.index.log_copy._UNSAVED_PER_STREAM": 1,
-    "node.history.capture.recording.history._UNSAVED_PER_TOPIC": 1,
+    "node.history.capture.recording.last_value_index._UNSAVED_PER_TOPIC": 1,
 }
 
 

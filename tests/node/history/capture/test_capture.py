@@ -15,7 +15,8 @@ from dep2p import (
     SubscriptionTakenError,
 )
 from dep2p.node.history.capture.envelope import attributes_of, envelope_in, message_of
-from dep2p.node.history.capture.recording.history import History
+from dep2p.node.history.capture.recording.last_value_index import LastValueIndex
+from dep2p.node.history.capture.recording.log_pages import LogPages
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.testing import MemoryNetwork, open_nodes
 from tests.node.history.capture.capture_setup import all_of, fleet, gaps_marked, isolate, numbered, reliably, take
@@ -113,7 +114,7 @@ async def test_a_replaced_reliable_publish_is_reported_even_if_the_member_does_n
     async def never(*_arguments):
         return False
 
-    monkeypatch.setattr(History, "_has_removed_values", never)
+    monkeypatch.setattr(LastValueIndex, "has_removed", never)
     async with fleet(options={"capture_last": True}) as (_, device, reader):
         for bodies, wanted in [(numbered(0, 1), [b"0"]), (numbered(1, 4), ["gap", b"3"])]:
             await reliably(device, bodies)
@@ -400,15 +401,15 @@ async def test_a_gather_waits_for_a_capturing_member_only_while_a_program_there_
 @pytest.mark.parametrize("topics_max", [3, 32_767])
 async def test_a_rare_topic_is_read_without_the_messages_of_others(autojump_clock, monkeypatch, topics_max):
     monkeypatch.setattr("dep2p.protocols.capture.log_index._TOPICS_MAX", topics_max)
-    monkeypatch.setattr("dep2p.node.history.capture.recording.history._PAGE_ITEMS", 4)
+    monkeypatch.setattr("dep2p.node.history.capture.recording.log_loader._PAGE_ITEMS", 4)
     async with fleet(1) as (node,):
         for number, body in enumerate(numbered(0, 10)):
             await node.publish(f"sensors.rare.{number % 5}", body)
             for _ in range(20):
                 await node.publish("sensors.busy", b"")
         await trio.sleep(2)
-        page, read = History._page, []
-        monkeypatch.setattr(History, "_page", lambda *given: read.extend(given[2]) or page(*given))
+        page, read = LogPages._page, []
+        monkeypatch.setattr(LogPages, "_page", lambda *given: read.extend(given[2]) or page(*given))
         for topic, bodies in [("sensors.rare.*", numbered(0, 10)), ("sensors.rare.4", [b"4", b"9"]), ("sensors.x", [])]:
             async with node.subscribe(topic, since_s=3_600) as messages:
                 assert await all_of(messages, 1) == bodies

@@ -28,7 +28,7 @@ async def test_held_delayed_dead_and_replayed_jobs_come_again_from_a_log_in_anot
     async def dead_ids(*numbers):
         return [each.id for each in await queues.dead_letters("events", "billing") if int(each.body) in numbers]
 
-    monkeypatch.setattr("dep2p.node.history.capture.recording.history._PAGE_ITEMS", 3)
+    monkeypatch.setattr("dep2p.node.history.capture.recording.log_loader._PAGE_ITEMS", 3)
     async with hubs_and_app(tmp_path) as (hubs, app, first, second):
         await hubs.stop(second)
         await store_only_at(first, range(10))

@@ -8,7 +8,8 @@ import trio
 
 from dep2p import HistoryGap
 from dep2p.node.history.capture.last_values import CapturedVersion, LastOfHistory
-from dep2p.node.history.capture.recording.history import History
+from dep2p.node.history.capture.recording.log_pages import LogPages
+from dep2p.node.history.capture.recording.topic_search import TopicSearch
 from dep2p.protocols.capture.position import Position
 from dep2p.protocols.rights.right_set import RightSet
 from dep2p.testing import MemoryNetwork
@@ -94,7 +95,7 @@ async def test_a_bad_value_among_good_ones_of_its_author_is_a_gap(autojump_clock
         for name in "a", "b", "bad.topic" if fault == "unwanted" else "bad", "c":
             await device.publish(f"sensors.{name}", name.encode())
         await trio.sleep(1)
-        make_page, allows = History._page, RightSet.allows
+        make_page, allows = LogPages._page, RightSet.allows
 
         def forged_page(*arguments):
             page = make_page(*arguments)
@@ -105,8 +106,8 @@ async def test_a_bad_value_among_good_ones_of_its_author_is_a_gap(autojump_clock
             return allows(rights, kind, name) and (kind.name != "PUBLISH" or name[-2:] in (".a", ".b", ".c"))
 
         patches = {
-            "forged": (History, "_page", forged_page),
-            "unwanted": (History, "_filter", lambda *_: None),
+            "forged": (LogPages, "_page", forged_page),
+            "unwanted": (TopicSearch, "test_of", lambda *_: None),
             "denied": (RightSet, "allows", allows_others),
         }
         monkeypatch.setattr(*patches[fault])

@@ -8,7 +8,7 @@ import trio
 from bench.hub.past import FleetPast, write_past
 from dep2p import Identity
 from dep2p.errors import StoreUnknownError
-from dep2p.node.history.capture.recording.history import History
+from dep2p.node.history.capture.recording import history
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.storage.sqlite.backup import check_backup
 from dep2p.storage.sqlite.history import BlockHistory
@@ -54,7 +54,7 @@ async def test_a_start_a_rare_topic_and_last_values_do_not_read_the_history(auto
 
 async def test_a_slow_reader_leaves_its_backlog_on_disk(autojump_clock, hubs, reads, monkeypatch):
     monkeypatch.setattr("dep2p.node.history.capture.reading.subscription._READ_AHEAD_ITEMS", 8)
-    monkeypatch.setattr("dep2p.node.history.capture.recording.history._PAGE_ITEMS", 4)
+    monkeypatch.setattr("dep2p.node.history.capture.recording.log_loader._PAGE_ITEMS", 4)
     async with hubs.run() as hub:
         await add_copy(hub)
         await send(hub, numbered(0, 60))
@@ -214,8 +214,8 @@ async def test_long_copies_that_differ_at_their_start_compare_only_what_is_new(a
         await send(other, numbered(0, 40))
         await add_copy(hub, retention_items=20)
         await trio.sleep(10)
-        compare, ranges = History._compare, []
-        monkeypatch.setattr(History, "_compare", lambda *given: ranges.extend(given[1].ranges) or compare(*given))
+        compare, ranges = history.compared, []
+        monkeypatch.setattr(history, "compared", lambda *given: ranges.extend(given[0].ranges) or compare(*given))
         (running,) = hub.services().captures._running.values()
         monkeypatch.setattr(running.recorder, "append", lambda _entry: None)
         await other.publish("sensors.a", b"40")

@@ -60,7 +60,7 @@ async def test_a_new_copy_reads_through_goes_on_after_a_restart_and_refuses_a_fo
         fetched.extend(rows)
         await store(repair, peer, other, rows, clock)
 
-    monkeypatch.setattr("dep2p.node.history.capture.recording.history._PAGE_ITEMS", 4)
+    monkeypatch.setattr("dep2p.node.history.capture.recording.log_loader._PAGE_ITEMS", 4)
     monkeypatch.setattr(Repair, "_store", store_slowly)
     async with hubs.run("other") as other:
         await add_copy(other)

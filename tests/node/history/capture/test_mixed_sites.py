@@ -68,7 +68,7 @@ async def test_a_recent_start_does_not_search_the_authors_older_history(autojump
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(each, marks=pytest.mark.long) for each in range(2, 40))])
 async def test_a_reader_may_start_anywhere_without_a_gap(autojump_clock, monkeypatch, seed):
     rng, count = Random(seed), 40
-    monkeypatch.setattr("dep2p.node.history.capture.recording.history._PAGE_ITEMS", [7, 1_024][seed % 2])
+    monkeypatch.setattr("dep2p.node.history.capture.recording.log_loader._PAGE_ITEMS", [7, 1_024][seed % 2])
     async with fleet(1) as (hub,):
         stored = as_lanes_bring(signed_by(hub, [(rng.choice(TOPICS), rng.random() < 0.5) for _ in range(count)]), rng)
         starts_s = []

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from dep2p.gossipsub.chained_headers import ChainedHeaders, decoded_chained_headers
 from dep2p.gossipsub.headers import decoded_headers
 from dep2p.node.history.capture.reading.runs import RunDelivery
-from dep2p.node.history.capture.recording.history import History
+from dep2p.node.history.capture.recording.log_pages import LogPages
 from dep2p.protocols.capture.position import StepRun
 from dep2p.protocols.capture.wire import encode
 from tests.node.history.capture.capture_setup import all_of, fleet, gaps_marked, numbered
@@ -66,11 +66,11 @@ async def test_a_changed_row_inside_a_live_run_is_refused(autojump_clock, monkey
     def changed(row):
         return (*row[:3], b"!") if part == "data" else (*row[:2], row[2].replace(b"sensors.a", b"sensors.b"), row[3])
 
-    def page_of(*arguments, real=History._page):
+    def page_of(*arguments, real=LogPages._page):
         page = real(*arguments)
         return replace(page, rows=[changed(row) if row[3] == b"9" else row for row in page.rows])
 
-    monkeypatch.setattr(History, "_page", page_of)
+    monkeypatch.setattr(LogPages, "_page", page_of)
     async with fleet(1) as (hub,), hub.subscribe(PATTERN, durable="x") as messages:
         await hub.services().captures.store(signed_by(hub, [("sensors.a", False)] * 20))
         found = await all_of(messages, 5)
