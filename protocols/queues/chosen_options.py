@@ -1,11 +1,18 @@
-"""Converts between options that may be None, and the form in which they travel. Pure.
+"""Tells an option that nobody has set from one that was set to its default, wherever options travel. Pure.
 
-Requests and replies have a value for each option, and the list ``chosen`` names those that were set to their default.
-Release 0.15.0 also stored that form, with the list in a note, and a moving shard still travels in it.
+The difference matters: ``max_attempts=None`` and ``max_attempts=5`` both mean five attempts, but only the first waits
+minutes between them. A queue's options therefore have two forms:
+
+| Form | An option that nobody has set | Where |
+|---|---|---|
+| *given*, a `QueueOptions` | is None | programs, and a queue's stored definition |
+| *in force*, with the list ``chosen`` | has its default value, and is not in the list | requests and replies |
+
+So ``chosen`` names the options that were set to the same value as their default. Any other value shows by itself that
+it was set. `dep2p.protocols.queues.registry.option_notes` has a third form, which is stored.
 """
 
 from collections.abc import Collection, Mapping
-from dataclasses import replace
 from typing import Any, Final
 
 from dep2p.protocols.queues.options import (
@@ -17,53 +24,47 @@ from dep2p.protocols.queues.options import (
     with_defaults,
 )
 
-_LISTED: Final = ("max_attempts", "delay_max_s", "dead_items_max", "order")
-_ALWAYS_SENT: Final = compact_options(with_defaults(QueueOptions())).keys()
-_CHOSEN_NOTE: Final = "chosen"
-_RETENTION_NOTE: Final = "usual-retention"
-"""Marked a capture whose retention nobody had set. It held ``retention_s``, and counted only while that matched."""
-OPTION_NOTES: Final = (_CHOSEN_NOTE, _RETENTION_NOTE)
+_CAN_BE_CHOSEN: Final = ("max_attempts", "delay_max_s", "dead_items_max", "order")
+"""The options that ``chosen`` may name: all that may be None, but ``retention_s``."""
+_SENT_BY_OBJECT: Final = compact_options(with_defaults(QueueOptions())).keys()
+"""The options that each request has which was made from a `QueueOptions`."""
 
 
-def chosen_in(options: QueueOptions) -> tuple[str, ...]:
-    """Return the list ``chosen`` for some options. Those that a queue has reported do not tell, so they choose none."""
-    if isinstance(options, OptionsInForce):
+# From the given form
+
+
+def chosen_in(given: QueueOptions) -> tuple[str, ...]:
+    """Return the names of the options that were set to their default's value."""
+    if isinstance(given, OptionsInForce):  # a program passes on what `info` has reported, and so has chosen nothing
         return ()
-    return tuple(name for name in _LISTED if getattr(options, name) == DEFAULTS[name])
+    return tuple(name for name in _CAN_BE_CHOSEN if getattr(given, name) == DEFAULTS[name])
 
 
-def request_options(options: QueueOptions | Mapping[str, object]) -> tuple[dict[str, Any], tuple[str, ...]]:
-    """Return ``options`` and ``chosen`` for a `create` request. A None in a mapping leaves its option to the node."""
-    if isinstance(options, QueueOptions):
-        return options_as_dict(with_defaults(options)), chosen_in(options)
-    return {name: value for name, value in options.items() if not (value is None and name in DEFAULTS)}, ()
+def request_options(given: QueueOptions | Mapping[str, object]) -> tuple[dict[str, Any], tuple[str, ...]]:
+    """Return the fields ``options`` and ``chosen`` of a `create` request.
+
+    An object sends a value for each option. A mapping sends only the options that it sets, and so needs no list.
+    """
+    if isinstance(given, QueueOptions):
+        return options_as_dict(with_defaults(given)), chosen_in(given)
+    return {name: value for name, value in given.items() if value is not None or name not in DEFAULTS}, ()
+
+
+# Back to the given form
 
 
 def given_in_request(options: Mapping[str, object], chosen: Collection[str]) -> dict[str, object]:
-    """Return the options of a `create` request, with None for those that its `QueueOptions` object left open."""
-    is_object = options.keys() >= _ALWAYS_SENT
-    return {**options, **(_left_open(options, chosen, DEFAULTS) if is_object else {})}
+    """Undo `request_options`: return the options that the caller gave, with None for those that it left unset."""
+    is_from_mapping = not options.keys() >= _SENT_BY_OBJECT
+    return dict(options) if is_from_mapping else _with_unset(options, DEFAULTS, chosen)
 
 
-def given_in_reply(options: OptionsInForce, chosen: Collection[str]) -> QueueOptions:
-    """Return the options that a queue has reported, with None for those that nobody has set, except ``retention_s``."""
-    values = compact_options(options)
-    values.update(_left_open(values, chosen, _LISTED))
-    return QueueOptions(**values)
+def given_in_reply(in_force: OptionsInForce, chosen: Collection[str]) -> QueueOptions:
+    """Return the options that a queue was given, from those that it has reported. ``retention_s`` keeps its value."""
+    return QueueOptions(**_with_unset(compact_options(in_force), _CAN_BE_CHOSEN, chosen))
 
 
-def given_in_notes(options: OptionsInForce, notes: Mapping[str, bytes]) -> QueueOptions:
-    """Return the options that a queue was given, from the values and the notes that releases up to 0.15.0 stored."""
-    given = given_in_reply(options, notes.get(_CHOSEN_NOTE, b"").decode("ascii", "replace").split())
-    is_marked = notes.get(_RETENTION_NOTE) == b"%d" % options.retention_s
-    has_usual_retention = is_marked and not (options.retention_items or options.retention_bytes)
-    return replace(given, retention_s=None) if has_usual_retention else given
-
-
-def notes_of_shard(given: QueueOptions) -> dict[str, bytes]:
-    """Return the notes from which `given_in_notes` restores the options of a shard, which is never a capture."""
-    return {_CHOSEN_NOTE: " ".join(chosen).encode()} if (chosen := chosen_in(given)) else {}
-
-
-def _left_open(values: Mapping[str, object], chosen: Collection[str], names: Collection[str]) -> dict[str, None]:
-    return {name: None for name in names if name not in chosen and values[name] == DEFAULTS[name]}
+def _with_unset(values: Mapping[str, object], names: Collection[str], chosen: Collection[str]) -> dict[str, Any]:
+    """Return the values, with None for each of ``names`` that has its default without having been chosen."""
+    unset = [name for name in names if name not in chosen and values[name] == DEFAULTS[name]]
+    return {**values, **dict.fromkeys(unset)}

@@ -206,7 +206,7 @@ def queue_value(queue: Queue) -> dict[str, object]:
 
 
 def moving_shard_value(queue: Queue) -> dict[str, object]:
-    """Return the form in which a shard travels: version 1, since a node of 0.15.0 may receive it."""
+    """Return the form in which a shard travels: version 1, which a node of wire level 16 expects."""
     return _queue_value(queue, queue.options)
 
 

@@ -6,7 +6,6 @@ import msgspec
 
 from dep2p.errors import ProtocolError
 from dep2p.protocols.queues.batches.stored import KIND, BatchRecord, decode_record, is_batch_name
-from dep2p.protocols.queues.chosen_options import given_in_notes, notes_of_shard
 from dep2p.protocols.queues.exclusive_channel import ExclusiveChannel
 from dep2p.protocols.queues.flow.moves import NO_MOVES, ShardMove
 from dep2p.protocols.queues.operations.moves import ShardChannelState, ShardState
@@ -14,6 +13,7 @@ from dep2p.protocols.queues.queue import Queue
 from dep2p.protocols.queues.range_set import Ranges
 from dep2p.protocols.queues.records import Cursor, CursorChange, DeadLetterRow, PartitionRecord, StateRow, StoreBatch
 from dep2p.protocols.queues.registry.codec import moving_shard_value, queue_value
+from dep2p.protocols.queues.registry.option_notes import given_in_notes, notes_of_shard
 from dep2p.protocols.queues.registry.registry import QueueRegistry
 from dep2p.protocols.wire.cbor import encode_canonical
 
