@@ -1,26 +1,39 @@
-"""The part of a push consumer that node and client share: its core, its figures and its end.
+"""The shell of a push consumer, for node and client: it carries out its core's effects, and runs the handlers.
 
 How deliveries arrive and how results leave differs, so each has its own tasks for that.
 """
 
 import logging
 import math
+from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, Protocol, cast
 
 from dep2p.base.handler_path import Opening, handler_path
 from dep2p.base.mistake_warnings import warn_once
 from dep2p.base.seams import time
 from dep2p.calls.queues.async_library import AsyncLibrary, TaskGroup, Timer
 from dep2p.calls.queues.attempt_limit import AttemptLimit
+from dep2p.calls.queues.job_values import encode_value
 from dep2p.errors import Dep2pError, RetryMessage
 from dep2p.errors.outside_text import one_line
 from dep2p.protocols.queues.admin import QueueInfo, channel_limits, given_options
 from dep2p.protocols.queues.clients.prefetch import Prefetch
-from dep2p.protocols.queues.clients.process_queue import ProcessQueueEntry
-from dep2p.protocols.queues.clients.push_consumer import LAST_RENEWAL_S, HandlerFailure, PushCore, failure_of
+from dep2p.protocols.queues.clients.process_queue import Phase, ProcessQueueEntry
+from dep2p.protocols.queues.clients.push_consumer import (
+    LAST_RENEWAL_S,
+    CancelHandler,
+    Effect,
+    HandlerFailure,
+    Outcome,
+    PushCore,
+    ReportSlowdown,
+    SendResult,
+    StartHandler,
+    failure_of,
+)
 from dep2p.protocols.queues.clients.retry_room import PROBE_S
 from dep2p.protocols.queues.clients.settings import ConsumerSettings
 from dep2p.protocols.queues.flow.retries import patient_age_s, patient_retry
@@ -29,9 +42,47 @@ from dep2p.protocols.timing.backoff import Backoff
 
 _QUICK_RETRY: Final = Backoff(1.0, 30.0)
 """The delays where somebody has set the number of attempts, a back-off of the channel, or a short time to live."""
+_NOT_FINISHED: Final = HandlerFailure(Outcome.CANCELLED, "", None, True)
 
 
-class BasePushConsumer:
+class _HandlerScope(Protocol):
+    def __enter__(self) -> object: ...
+    def __exit__(self, kind: Any, error: Any, trace: Any, /) -> bool: ...
+    def cancel(self) -> None: ...
+
+
+class _HandledMessage(Protocol):
+    def move_deadline(self, deadline_s: float, /) -> None: ...
+
+
+class PushedItem(ABC):
+    """A delivery, with its handler's message and scope. The core carries it in an entry."""
+
+    __slots__ = ("asleep_s", "message", "scope")
+
+    def __init__(self, asleep_s: float) -> None:
+        self.asleep_s: float = asleep_s
+        """For how long the machine had slept when it arrived."""
+        self.message: _HandledMessage | None = None
+        """None until a handler has begun."""
+        self.scope: _HandlerScope | None = None
+        """None unless a handler runs."""
+
+    @property
+    @abstractmethod
+    def result_bytes_max(self) -> int | None:
+        """The limit of the handler's value; None unless it is a batch's job."""
+
+    @abstractmethod
+    def id_and_published_s(self) -> tuple[str, float]:
+        """Return what a failure needs to know of the message, once its handler has begun."""
+
+
+def _item(entry: ProcessQueueEntry) -> PushedItem:
+    return cast(PushedItem, entry.item)  # `isinstance` is slow for an abstract class
+
+
+class BasePushConsumer(ABC):
     """Runs as long as its ``async with`` block."""
 
     _logger: ClassVar[logging.Logger]
@@ -99,6 +150,103 @@ class BasePushConsumer:
             "settling": core.settling,
         }
 
+    # What node and client do in their own ways
+
+    @abstractmethod
+    def _start(self, entry: ProcessQueueEntry) -> None:
+        """Have a task call `_work`."""
+
+    @abstractmethod
+    def _begin(self, entry: ProcessQueueEntry) -> _HandlerScope | None:
+        """Give the entry's item its message, and return the handler's scope; None without a connection."""
+
+    @abstractmethod
+    def _send_result(self, result: SendResult) -> None: ...
+
+    @abstractmethod
+    def _renew_soon(self, entries: list[ProcessQueueEntry]) -> None: ...
+
+    @abstractmethod
+    def _tell_failure(self, entry: ProcessQueueEntry, reason: str) -> None:
+        """Tell a job's batch of a failed attempt that this consumer repeats itself."""
+
+    @abstractmethod
+    def _after_effects(self, core: PushCore) -> None:
+        """Act on the core's new window and room."""
+
+    @abstractmethod
+    def _is_failure(self, error: BaseException) -> bool:
+        """Return whether a handler's error is its failure, and not its cancellation. May raise it again."""
+
+    def _note_no_result(self, entry: ProcessQueueEntry) -> None:  # noqa: B027  (a daemon counts them itself)
+        """Stop counting a delivery whose handler was cancelled, or that was lost."""
+
+    # Effects and handlers
+
+    def _do(self, effects: Iterable[Effect]) -> None:
+        core = self._core
+        assert core is not None
+        for effect in effects:
+            if isinstance(effect, StartHandler):
+                self._start(effect.entry)
+            elif isinstance(effect, SendResult):
+                self._send_result(effect)
+            elif isinstance(effect, CancelHandler):
+                if (scope := _item(effect.entry).scope) is not None:
+                    scope.cancel()
+            elif isinstance(effect, ReportSlowdown):
+                self._report_slowdown(effect.keys)
+            else:
+                self._renew_soon(effect.entries)
+        self._after_effects(core)
+        if core.is_idle:
+            self._quiet.unpark_all()
+        at = core.next_deadline()
+        if at is not None and at < self._timer.at:
+            self._timer.wake()
+
+    async def _work(self, core: PushCore, entry: ProcessQueueEntry) -> None:
+        """Run the handler for one attempt, and tell the core its outcome."""
+        outcome, reason, delay_s, _was_meant = await self._handle(entry)
+        if outcome is Outcome.FAILED and self._attempt_limit is not None and self._group is not None:
+            core.attempts_max = await self._attempt_limit.current(self._group)  # it may have been changed
+        if outcome is Outcome.CANCELLED or entry.phase is Phase.GONE:
+            self._note_no_result(entry)
+        self._do(core.handled(entry, outcome, self._library.now(), reason=reason, delay_s=delay_s))
+        if entry.phase is Phase.RETRYING and _item(entry).result_bytes_max is not None:
+            self._tell_failure(entry, reason)
+
+    async def _handle(self, entry: ProcessQueueEntry) -> HandlerFailure:
+        """Run the handler; "failure" has its success, too."""
+        item = _item(entry)
+        try:
+            if entry.phase is Phase.GONE or (scope := self._begin(entry)) is None:  # lost before its handler began
+                return _NOT_FINISHED
+            item.scope = scope
+            with scope:
+                returned, reason = await self._handler(item.message), ""
+                if (bytes_max := item.result_bytes_max) is not None:
+                    entry.value, reason = encode_value(returned, bytes_max)
+                return HandlerFailure(Outcome.DONE, reason, None, True)
+        except (Exception, SystemExit, KeyboardInterrupt) as error:
+            if self._is_failure(error):
+                return self._failure_of(error, entry.attempts, *item.id_and_published_s())
+        finally:
+            item.scope = None
+        self._note_cancelled(entry, item.id_and_published_s()[0], self._library.now())
+        return _NOT_FINISHED
+
+    def _renewed(self, core: PushCore, entry: ProcessQueueEntry, left_s: float | None, now: float) -> None:
+        """Act on the broker's answer to a touch; None if the message is not held any more."""
+        if left_s is None:
+            self._do(core.lost(entry, now))
+            return
+        self._do(core.renewed(entry, now + left_s, now))
+        if (message := _item(entry).message) is not None and entry.phase is not Phase.GONE:
+            message.move_deadline(entry.deadline)
+
+    # Life
+
     def _fail(self, error: Dep2pError) -> None:
         self.error = self.error or error
         if self._group is not None:
@@ -131,11 +279,6 @@ class BasePushConsumer:
             self._attempt_limit = AttemptLimit(self._library, describe, self.channel, self._core.attempts_max)
             self._core.reports_failures = True
         return self._core
-
-    async def _update_attempts_max(self, core: PushCore) -> None:
-        """Learn of a changed limit, before the core decides about a failed message."""
-        if self._attempt_limit is not None and self._group is not None:
-            core.attempts_max = await self._attempt_limit.current(self._group)
 
     def _report_slowdown(self, keys: int) -> None:
         self._logger.warning(
@@ -186,7 +329,7 @@ class BasePushConsumer:
             cause,
         )
 
-    def _failure_of(self, error: BaseException, message_id: str, attempts: int, published_s: float) -> HandlerFailure:
+    def _failure_of(self, error: BaseException, attempts: int, message_id: str, published_s: float) -> HandlerFailure:
         """Return what a handler's error means for its message; log it unless the handler raised it on purpose."""
         failure = failure_of(error)
         if isinstance(error, RetryMessage) and error.delay_s is not None and failure.delay_s is None:

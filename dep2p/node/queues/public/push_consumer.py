@@ -5,16 +5,15 @@ The shell of `dep2p.protocols.queues.clients.push_consumer`, which decides; docs
 
 import logging
 from collections import deque
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, cast
 
 import trio
 
 from dep2p.base.system.clocks import asleep_s
-from dep2p.calls.queues.job_values import encode_value
-from dep2p.calls.queues.push_consumer import BasePushConsumer
+from dep2p.calls.queues.push_consumer import BasePushConsumer, PushedItem
 from dep2p.calls.queues.shard_results import ShardResults
 from dep2p.errors import Dep2pError
 from dep2p.node.queues.consumer import Consumer, QueueMessage
@@ -27,13 +26,9 @@ from dep2p.protocols.queues.clients.process_queue import Phase, ProcessQueueEntr
 from dep2p.protocols.queues.clients.push_consumer import (
     SETTLE_RETRY_S,
     Arrived,
-    CancelHandler,
-    Effect,
-    Outcome,
-    ReportSlowdown,
+    PushCore,
     ResultOutcome,
     SendResult,
-    StartHandler,
     has_timed_out,
 )
 from dep2p.protocols.queues.clients.settings import ConsumerSettings
@@ -111,17 +106,20 @@ class PushedMessage[BodyT = bytes](QueueMessage[BodyT]):
         return self.deadline_s
 
 
-class _Item:
-    """A delivery, with its handler's message and scope; the core carries it."""
-
-    __slots__ = ("asleep_s", "delivery", "message", "scope")
+class _Item(PushedItem):
+    __slots__ = ("delivery",)
 
     def __init__(self, delivery: MessageDelivery, asleep_s: float) -> None:
+        super().__init__(asleep_s)
         self.delivery = delivery
-        self.asleep_s = asleep_s
-        """For how long the machine had slept when it arrived."""
-        self.message: PushedMessage | None = None
-        self.scope: trio.CancelScope | None = None
+
+    @property
+    def result_bytes_max(self) -> int | None:
+        return RESULT_BYTES_MAX if JOB_MARK in self.delivery.attributes else None
+
+    def id_and_published_s(self) -> tuple[str, float]:
+        message = cast(PushedMessage, self.message)
+        return message.id, message.published_s
 
 
 def _item(entry: ProcessQueueEntry) -> _Item:
@@ -149,6 +147,8 @@ class PushConsumer(BasePushConsumer):
         self._idle_workers = trio.lowlevel.ParkingLot()
         self._results: ShardResults[SendResult] | None = None
         self._renewals: ShardResults[ProcessQueueEntry] | None = None
+        self._given_back: list[DeliveryResult] = []
+        """The results of the current effects for which nothing waits."""
         self._room = trio.lowlevel.ParkingLot()
 
     # Life
@@ -221,38 +221,29 @@ class PushConsumer(BasePushConsumer):
 
     # Effects
 
-    def _do(self, effects: Iterable[Effect]) -> None:
-        core = self._core
-        assert core is not None
-        if self._consumer is not None and self._consumer.max_in_flight != core.window:
-            self._consumer.set_ready(core.window)
-        given_back: list[DeliveryResult] = []
-        for effect in effects:
-            if isinstance(effect, StartHandler):
-                self._start(effect.entry)
-            elif isinstance(effect, SendResult):
-                if effect.confirmed:
-                    assert self._results is not None
-                    self._results.add(self._shard_of(effect.entry), effect)
-                else:
-                    given_back.append(_result(effect))
-            elif isinstance(effect, CancelHandler):
-                scope = _item(effect.entry).scope
-                if scope is not None:
-                    scope.cancel()
-            elif isinstance(effect, ReportSlowdown):
-                self._report_slowdown(effect.keys)
-            else:
-                self._renew_soon(effect.entries)
-        if given_back and self._consumer is not None:
-            self._consumer.settle(list(map(self._consumer.sealed, given_back)))
+    def _send_result(self, result: SendResult) -> None:
+        if result.confirmed:
+            assert self._results is not None
+            self._results.add(self._shard_of(result.entry), result)
+        else:
+            self._given_back.append(_result(result))
+
+    def _after_effects(self, core: PushCore) -> None:
+        consumer, given_back, self._given_back = self._consumer, self._given_back, []
+        if consumer is not None and consumer.max_in_flight != core.window:
+            consumer.set_ready(core.window)  # first, or what goes back could come again at once
+        if consumer is not None and given_back:
+            consumer.settle(list(map(consumer.sealed, given_back)))
         if core.room_items:
             self._room.unpark()
-        if core.is_idle:
-            self._quiet.unpark_all()
-        at = core.next_deadline()
-        if at is not None and at < self._timer.at:
-            self._timer.wake()
+
+    def _tell_failure(self, entry: ProcessQueueEntry, reason: str) -> None:
+        assert self._consumer is not None
+        self._consumer.settle([DeliveryResult(Settle.TOUCH, entry.partition, entry.seq, 0, reason)])
+
+    def _note_no_result(self, entry: ProcessQueueEntry) -> None:
+        assert self._consumer is not None
+        self._consumer.drop(_item(entry).delivery)
 
     def _renew_soon(self, entries: list[ProcessQueueEntry]) -> None:
         assert self._renewals is not None
@@ -265,7 +256,7 @@ class PushConsumer(BasePushConsumer):
             self._idle_workers.unpark()
         elif self._workers < self.settings.concurrency and self._group is not None:
             self._workers += 1
-            self._group.start_soon(self._work)
+            self._group.start_soon(self._keep_working)
 
     # Tasks
 
@@ -283,45 +274,29 @@ class PushConsumer(BasePushConsumer):
             if not core.is_stopping:
                 self._fail(error)
 
-    async def _work(self) -> None:
-        core, consumer = self._core, self._consumer
+    async def _keep_working(self) -> None:
+        core = self._core
         assert core is not None
-        assert consumer is not None
         while True:
             while not self._starts:
                 await self._idle_workers.park()
             entry = self._starts.popleft()
-            outcome, reason, delay_s = await self._handle(entry)
-            if outcome is Outcome.FAILED:
-                await self._update_attempts_max(core)
-            if outcome is Outcome.CANCELLED or entry.phase is Phase.GONE:  # this delivery has no result
-                consumer.drop(_item(entry).delivery)
-            self._do(core.handled(entry, outcome, trio.current_time(), reason=reason, delay_s=delay_s))
-            if entry.phase is Phase.RETRYING and JOB_MARK in _item(entry).delivery.attributes:
-                consumer.settle([DeliveryResult(Settle.TOUCH, entry.partition, entry.seq, 0, reason)])
+            await trio.lowlevel.checkpoint()  # a handler may have none
+            await self._work(core, entry)
 
-    async def _handle(self, entry: ProcessQueueEntry) -> tuple[Outcome, str, float | None]:
-        await trio.lowlevel.checkpoint()  # a handler may have none
-        item = _item(entry)
-        if entry.phase is Phase.GONE:  # lost before its handler began
-            return Outcome.CANCELLED, "", None
+    def _begin(self, entry: ProcessQueueEntry) -> trio.CancelScope:
         assert self._consumer is not None
+        item = _item(entry)
         message = item.message = PushedMessage(self._consumer.holder(), item.delivery, entry)
         message.deadline_s = entry.deadline
-        item.scope = message.scope()
+        scope = message.scope()
         message.move_deadline(entry.deadline)  # it may have been renewed since it was delivered
-        try:
-            with item.scope:
-                returned, reason = await self._handler(message), ""
-                if JOB_MARK in item.delivery.attributes:
-                    entry.value, reason = encode_value(returned, RESULT_BYTES_MAX)
-                return Outcome.DONE, reason, None
-        except Exception as error:
-            return self._failure_of(error, message.id, entry.attempts, message.published_s)[:3]
-        finally:
-            item.scope = None
-        self._note_cancelled(entry, message.id, trio.current_time())
-        return Outcome.CANCELLED, "", None
+        return scope
+
+    def _is_failure(self, error: BaseException) -> bool:
+        if not isinstance(error, Exception):
+            raise error
+        return True
 
     async def _confirm(self, consumer: Consumer, sends: list[SendResult]) -> None:
         core = self._core
@@ -363,13 +338,7 @@ class PushConsumer(BasePushConsumer):
         left_ms = {(partition, seq): ms for partition, seq, ms in settled.touched}
         for entry in entries:
             ms = left_ms.get((entry.partition, entry.seq))
-            if ms is None:
-                self._do(core.lost(entry, now))
-            else:
-                self._do(core.renewed(entry, now + ms / 1000, now))
-                message = _item(entry).message
-                if message is not None and entry.phase is not Phase.GONE:
-                    message.move_deadline(entry.deadline)
+            self._renewed(core, entry, None if ms is None else ms / 1000, now)
 
     def _revoked(self, partition: int) -> None:
         """Act on a partition that is another consumer's soon, or already: running handlers may finish, or their scopes
