@@ -10,10 +10,11 @@ import trio
 
 from dep2p.base.arguments import as_bytes
 from dep2p.base.limits import Limits
+from dep2p.calls.topics import PublishOptions
 from dep2p.errors import NoPeersSubscribedError, RateLimitedError
 from dep2p.gossipsub.effects import Effect, PublishAccepted
 from dep2p.gossipsub.events import Publish
-from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders
+from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.gossipsub.missed import PublishLog
 from dep2p.gossipsub.params import GossipParams
 from dep2p.gossipsub.router import Router
@@ -105,14 +106,7 @@ class Publishing:
         """While a publish is performed: peers whose queues refused it."""
 
     async def publish(
-        self,
-        topic: str,
-        body: bytes,
-        *,
-        wait: bool = True,
-        on_no_peers: OnNoPeers = "error",
-        origin: object | None = None,
-        headers: MessageHeaders = NO_HEADERS,
+        self, topic: str, body: bytes, headers: MessageHeaders, options: PublishOptions, origin: object | None
     ) -> PublishResult:
         """See :meth:`dep2p.node.pubsub.topic.Topic.publish`; the topic need not be joined.
 
@@ -120,15 +114,15 @@ class Publishing:
         """
         if type(body) is not bytes:
             body = as_bytes(body, "the message")
-        if_no_peers = _checked(on_no_peers)
-        if wait and self._links.pressed and not self.backpressure.fits_all(len(body) + headers.size_bytes):
+        if_no_peers = _checked(options.on_no_peers)
+        if options.wait and self._links.pressed and not self.backpressure.fits_all(len(body) + headers.size_bytes):
             await self.backpressure.wait_for_space(topic, len(body) + headers.size_bytes)
         while True:
             try:
                 result = self._route(Publish(topic, body, 0, if_no_peers, headers), origin)
                 break
             except RateLimitedError as error:
-                await self._wait_for_rate(error, wait=wait)
+                await self._wait_for_rate(error, wait=options.wait)
         if self.bytes_to_yield > 0:
             await trio.lowlevel.checkpoint_if_cancelled()
         else:
@@ -169,11 +163,11 @@ class Publishing:
         return made.message, tuple(filterfalse(dropped.__contains__, made.peers)), dropped
 
     def publish_now(
-        self, topic: str, body: bytes, on_no_peers: OnNoPeers, origin: object | None, headers: MessageHeaders
+        self, topic: str, body: bytes, options: PublishOptions, origin: object | None, headers: MessageHeaders
     ) -> PublishResult:
         """Do `publish` without waiting for any queue. Raises RateLimitedError, with nothing done, at the rate limit."""
-        if_no_peers = _checked(on_no_peers)
-        is_held = on_no_peers == "queue" and self._router.publisher.holds(topic)
+        if_no_peers = _checked(options.on_no_peers)
+        is_held = if_no_peers == "queue" and self._router.publisher.holds(topic)
         result = None if is_held else self.publish_at_once(topic, body, origin, headers)
         return result or self._route(Publish(topic, body, 0, if_no_peers, headers), origin)
 

@@ -17,7 +17,7 @@ order of their calls: a new publish takes the quick way only if none of them wai
 import logging
 import math
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -28,7 +28,7 @@ from dep2p.base.arguments import as_bytes, check_text
 from dep2p.base.concurrency.call_lines import CallLines, PlaceInLine
 from dep2p.base.limits import Limits
 from dep2p.base.topic_patterns import pattern_tokens
-from dep2p.calls.topics import PublishOptions, ReaderOptions
+from dep2p.calls.topics import TO_SUBSCRIBERS, PublishOptions, ReaderOptions
 from dep2p.errors import (
     Dep2pError,
     NoPeersSubscribedError,
@@ -65,7 +65,6 @@ from dep2p.node.pubsub.types import DeclaredReaders, DistantReaders, GroupReader
 from dep2p.node.pubsub.validation import IN_VALIDATOR, Validation
 from dep2p.node.tracing.event_log import TraceLog
 from dep2p.topic_types import (
-    OnNoPeers,
     PublishResult,
     TopicMessage,
 )
@@ -302,28 +301,13 @@ class PubSub:
 
     # Publishing
 
-    def publish_with(
-        self,
-        topic: str,
-        body: bytes,
-        headers: Mapping[str, object] | None,
-        options: PublishOptions,
-        origin: object | None = None,
-    ) -> Awaitable[PublishResult]:
-        """Do `publish` with a program's options. It is no coroutine itself, which would cost each message."""
-        return self.publish(
-            topic, body, wait=options.wait, on_no_peers=options.on_no_peers, origin=origin, headers=headers
-        )
-
     async def publish(
         self,
         topic: str,
         body: bytes,
-        *,
-        wait: bool = True,
-        on_no_peers: OnNoPeers = "error",
-        origin: object | None = None,
         headers: Mapping[str, object] | None = None,
+        options: PublishOptions = TO_SUBSCRIBERS,
+        origin: object | None = None,
     ) -> PublishResult:
         """See :meth:`dep2p.node.pubsub.topic.Topic.publish`; the topic need not be joined.
 
@@ -338,7 +322,7 @@ class PubSub:
         if (
             self._waiting.lines
             or self._holds
-            or (self._opening and self._lacks_stream(topic, on_no_peers, origin))
+            or (self._opening and self._lacks_stream(topic, options, origin))
             or topic in self.validators.by_topic
             or (self.hubs.is_leaf and (self.hubs.is_starting or self.hubs.watch(topic)))
             or ((readers := self._shell.readers) is not None and readers.must_connect)
@@ -351,25 +335,25 @@ class PubSub:
                 if topic in self.validators.by_topic:
                     author = self._own if self._wire.has_signatures else None
                     await self.validators.judge_own(topic, body, author, checked)
-                if wait and not IN_VALIDATOR.get() and ROOM_DEADLINE.get() == math.inf:
-                    await self.find_subscribers(topic, on_no_peers)
+                if options.wait and not IN_VALIDATOR.get() and ROOM_DEADLINE.get() == math.inf:
+                    await self.find_subscribers(topic, options)
                     body = self.outgoing(topic, body)
                     with suppress(RateLimitedError):  # that wait is below, and keeps no order
-                        result = await self._publish_in_turn(place, topic, body, on_no_peers, origin, checked)
+                        result = await self._publish_in_turn(place, topic, body, options, origin, checked)
                 else:
-                    await self._prepare(topic, wait, on_no_peers, origin)
+                    await self._prepare(topic, options, origin)
                     body = self.outgoing(topic, body)
         else:
             if self._access is not None:
                 body = self._access.outgoing(topic, body)
             if self._shell.rests:
                 self.wake()
-            if on_no_peers in ("error", "ok") or (on_no_peers == "queue" and not self._router.publisher.holds(topic)):
+            if (rule := options.on_no_peers) in ("error", "ok") or (
+                rule == "queue" and not self._router.publisher.holds(topic)
+            ):
                 result = publishing.publish_at_once(topic, body, origin, checked)
         if result is None:
-            return await publishing.publish(
-                topic, body, wait=wait, on_no_peers=on_no_peers, origin=origin, headers=checked
-            )
+            return await publishing.publish(topic, body, checked, options, origin)
         if publishing.bytes_to_yield > 0:
             await checkpoint_if_cancelled()
         else:
@@ -381,7 +365,7 @@ class PubSub:
         place: PlaceInLine[PublishResult],
         topic: str,
         data: bytes,
-        on_no_peers: OnNoPeers,
+        options: PublishOptions,
         origin: object | None,
         headers: MessageHeaders,
     ) -> PublishResult:
@@ -391,21 +375,21 @@ class PubSub:
         def attempt() -> PublishResult | None:
             if self._is_paused(topic, origin) or backpressure.blocks(topic, size):
                 return None
-            if self._lacks_stream(topic, on_no_peers, origin):
+            if self._lacks_stream(topic, options, origin):
                 return None
             if self._shell.rests:
                 self.wake()
-            return self._publishing.publish_now(topic, data, on_no_peers, origin, headers)
+            return self._publishing.publish_now(topic, data, options, origin, headers)
 
         async def wait_for_room() -> None:
-            await self._wait_for_stream(topic, on_no_peers, origin)
+            await self._wait_for_stream(topic, options, origin)
             await self._wait_for_local_readers(topic, origin)
             await backpressure.wait_for_space(topic, size)
 
         return await place.perform(attempt, wait_for_room)
 
     def try_publish(
-        self, topic: str, body: bytes, on_no_peers: OnNoPeers, origin: object | None, headers: MessageHeaders
+        self, topic: str, body: bytes, options: PublishOptions, origin: object | None, headers: MessageHeaders
     ) -> PublishResult | None:
         """Do `publish` with checked arguments, or return None, with nothing done, if it might have to wait or yield.
 
@@ -415,7 +399,7 @@ class PubSub:
             return None
         if self._links.pressed or self._publishing.bytes_to_yield <= 0 or topic in self.validators.by_topic:
             return None
-        if self._waiting.lines or (self._opening and self._lacks_stream(topic, on_no_peers, origin)):
+        if self._waiting.lines or (self._opening and self._lacks_stream(topic, options, origin)):
             return None
         for state in self._matching(topic):
             if any(map(len, state.subscriptions)):  # its reader needs a turn, or a small buffer would overflow
@@ -425,39 +409,39 @@ class PubSub:
         if self._shell.rests:
             self.wake()
         try:
-            return self._publishing.publish_now(topic, body, on_no_peers, origin, headers)
+            return self._publishing.publish_now(topic, body, options, origin, headers)
         except RateLimitedError:
             return None
 
-    async def _prepare(self, topic: str, wait: bool, on_no_peers: OnNoPeers, origin: object | None) -> None:
+    async def _prepare(self, topic: str, options: PublishOptions, origin: object | None) -> None:
         """Find the subscribers of a topic, and wait for those of this node that pause publishers."""
-        if wait:
-            await self.find_subscribers(topic, on_no_peers)
-            await self._wait_for_stream(topic, on_no_peers, origin)
+        if options.wait:
+            await self.find_subscribers(topic, options)
+            await self._wait_for_stream(topic, options, origin)
             await self._wait_for_local_readers(topic, origin)
             return
         self.hubs.watch(topic)
-        if self._lacks_stream(topic, on_no_peers, origin):
+        if self._lacks_stream(topic, options, origin):
             self.counters_by_name["publishes_refused_no_peers"] += 1
             raise NoPeersSubscribedError(
                 f"the subscribers of {topic!r} are still connecting: nothing was sent. wait=True waits for them, and "
                 'on_no_peers="queue" keeps the message for them'
             )
 
-    def _lacks_stream(self, topic: str, on_no_peers: OnNoPeers, origin: object | None) -> bool:
+    def _lacks_stream(self, topic: str, options: PublishOptions, origin: object | None) -> bool:
         """Whether a publish must raise if the streams that are still opening fail."""
-        if not self._opening or on_no_peers != "error" or self.joined.has_local_readers(topic, origin):
+        if not self._opening or options.on_no_peers != "error" or self.joined.has_local_readers(topic, origin):
             return False
         return self._links.is_running and self._router.publisher.lacks_stream(topic, trio.current_time())
 
-    async def _wait_for_stream(self, topic: str, on_no_peers: OnNoPeers, origin: object | None) -> None:
+    async def _wait_for_stream(self, topic: str, options: PublishOptions, origin: object | None) -> None:
         """A stream opens or fails within `Limits.stream_open_timeout_s`."""
-        while self._lacks_stream(topic, on_no_peers, origin):  # noqa: ASYNC110
+        while self._lacks_stream(topic, options, origin):  # noqa: ASYNC110
             await trio.sleep(_LOOK_S)
 
-    async def find_subscribers(self, topic: str, on_no_peers: OnNoPeers) -> None:
+    async def find_subscribers(self, topic: str, options: PublishOptions) -> None:
         """Wait for the connections and answers that a publish needs. Called by the MQTT broker too."""
-        if on_no_peers == "queue" and self.hubs.is_leaf and self._declared is not None:
+        if options.on_no_peers == "queue" and self.hubs.is_leaf and self._declared is not None:
             self.hubs.watch(topic)  # both answers take one round trip
             await self._declared.learn(topic)
         if self.hubs.is_starting:
@@ -465,7 +449,7 @@ class PubSub:
             await self.hubs.wait_while_starting()
             with trio.move_on_at(ROOM_DEADLINE.get()):  # without an answer, the hub gets the message anyway
                 await self.hubs.learn(topic)
-        if self.hubs.is_leaf and self.hubs.watch(topic) and on_no_peers != "ok":
+        if self.hubs.is_leaf and self.hubs.watch(topic) and options.on_no_peers != "ok":
             await self.hubs.learn(topic)
         if self.readers is not None and self.readers.must_connect:
             await self.readers.connect(topic)
@@ -475,8 +459,7 @@ class PubSub:
         topics: Sequence[str],
         bodies: Sequence[bytes],
         headers: Sequence[MessageHeaders],
-        *,
-        on_no_peers: OnNoPeers = "error",
+        options: PublishOptions = TO_SUBSCRIBERS,
         origin: object | None = None,
     ) -> dict[int, Dep2pError | ValueError]:
         """`publish` each message in order, and return the errors by index. One that fails does not stop the others."""
@@ -486,21 +469,17 @@ class PubSub:
             topic, end = topics[start], start + 1
             if end < len(topics) and self._router.publisher.run_end(topics, start, end + 1) > end:
                 with suppress(Dep2pError, ValueError):  # nothing was sent, and `publish` finds the message at fault
-                    await self._prepare(topic, True, on_no_peers, origin)
+                    await self._prepare(topic, options, origin)
                     await publishing.wait_for_run(topic)
                     by_name = self.readers is not None and self.readers.has_announced
                     end = publishing.run_end(topics, bodies, headers, start, by_name=by_name)
                     run = slice(start, end)
-                    if end - start > 1 and self._publish_run(
-                        topics[run], bodies[run], headers[run], on_no_peers, origin
-                    ):
+                    if end - start > 1 and self._publish_run(topics[run], bodies[run], headers[run], options, origin):
                         await publishing.pause_after_run(end - start if self._matching(topic) else 0)
                         continue
             for index in range(start, end):
                 try:
-                    await self.publish(
-                        topics[index], bodies[index], on_no_peers=on_no_peers, origin=origin, headers=headers[index]
-                    )
+                    await self.publish(topics[index], bodies[index], headers[index], options, origin)
                 except (Dep2pError, ValueError) as error:
                     failed[index] = error.with_traceback(None)
         return failed
@@ -510,7 +489,7 @@ class PubSub:
         topics: Sequence[str],
         bodies: Sequence[bytes],
         headers: Sequence[MessageHeaders],
-        on_no_peers: OnNoPeers,
+        options: PublishOptions,
         origin: object | None,
     ) -> bool:
         """Publish messages with the same routes. Returns False, with nothing done, if they must go one by one."""
@@ -518,14 +497,14 @@ class PubSub:
             return False
         if self._waiting.lines and any((topic, id(origin)) in self._waiting.lines for topic in topics):
             return False
-        if on_no_peers == "queue" and any(map(self._router.publisher.holds, dict.fromkeys(topics))):
+        if options.on_no_peers == "queue" and any(map(self._router.publisher.holds, dict.fromkeys(topics))):
             return False
         readers = self.joined.local_readers(topics[0], origin)
         size_bytes = sum(map(len, bodies)) + sum([each.size_bytes for each in headers]) if readers else 0
         if not all(one.has_ample_room(len(bodies), size_bytes) for one in readers):
             return False
         self.wake()
-        needs_peers = on_no_peers != "ok" and not (readers and on_no_peers == "error")
+        needs_peers = options.on_no_peers != "ok" and not (readers and options.on_no_peers == "error")
         data = self._access.outgoing_all(topics, bodies)
         messages = self._publishing.publish_run(topics, data, headers, needs_peers=needs_peers)
         if messages and self._matching(topics[0]):
