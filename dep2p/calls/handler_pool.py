@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 import anyio
 import anyio.abc
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.calls.topics import BaseSubscription, MessageHold, MessageLeft, TopicFailure
 from dep2p.topic_types import OrderBy, TopicMessage
 
@@ -50,7 +51,7 @@ class HandlerPool:
         self._on_exit = on_exit
         self._group: anyio.abc.TaskGroup = anyio.create_task_group()
         self._reading = anyio.CancelScope()
-        self._changed = anyio.Event()
+        self._changed = Flag(anyio.Event)
         self._taken = 0
         self._running = 0
         self._highest_started = 0
@@ -92,7 +93,7 @@ class HandlerPool:
     async def _wait_for_room(self) -> None:
         """A subscription that is leaving is read to its end, which may be an error."""
         while self._is_full() and not self._is_leaving():
-            self._changed = anyio.Event()
+            self._changed.clear()
             await self._changed.wait()
 
     def _is_full(self) -> bool:

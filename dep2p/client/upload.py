@@ -5,6 +5,7 @@ from typing import Final
 
 import anyio
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.control.encoding import encode_item
 
 _PENDING_BYTES_MAX: Final = 262_144
@@ -17,8 +18,8 @@ class Batches:
         self._messages = messages
         self._parts: list[bytes] = []
         self._bytes = 0
-        self._wake = anyio.Event()
-        self._room = anyio.Event()
+        self._wake = Flag(anyio.Event)
+        self._room = Flag(anyio.Event)
         self._ended = False
         self._error: Exception | None = None
 
@@ -31,7 +32,7 @@ class Batches:
                 self._bytes += len(item)
                 self._wake.set()
                 while self._bytes > _PENDING_BYTES_MAX:
-                    self._room = anyio.Event()
+                    self._room.clear()
                     await self._room.wait()
         except Exception as error:  # `pieces` raises it for the caller of publish_many
             self._error = error
@@ -53,5 +54,5 @@ class Batches:
                     raise self._error
                 return
             else:
-                self._wake = anyio.Event()
+                self._wake.clear()
                 await self._wake.wait()

@@ -2,6 +2,7 @@
 
 import trio
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.protocols.fairness.shares import MemberShares
 
 Holder = object
@@ -14,7 +15,7 @@ class SharedPool:
     def __init__(self, places: int) -> None:
         self._places = places
         self._shares: MemberShares[Holder] = MemberShares(places)
-        self._released = trio.Event()
+        self._released = Flag(trio.Event)
 
     @property
     def taken(self) -> int:
@@ -46,6 +47,5 @@ class SharedPool:
     async def wait(self, holder: Holder, amount: int = 1) -> None:
         """Wait until the holder may take this many more slots."""
         while not self.has_share(holder, amount):
-            if self._released.is_set():
-                self._released = trio.Event()
+            self._released.clear()
             await self._released.wait()

@@ -19,6 +19,8 @@ from contextlib import asynccontextmanager
 
 import trio
 
+from dep2p.base.concurrency.flag import Flag
+
 _CHUNK_BYTES = 65_536
 _QUEUE_CHUNKS_MAX = 64
 
@@ -48,7 +50,7 @@ class FaultProxy:
         self._nursery = nursery
         self._pipes: dict[_ProxyPipe, None] = {}
         self._is_cut = False
-        self._flowing = trio.Event()
+        self._flowing = Flag(trio.Event)
         self._flowing.set()
 
     @classmethod
@@ -92,8 +94,7 @@ class FaultProxy:
 
     def hold(self) -> None:
         """Block all traffic until `resume`, leaving every connection open, like an unplugged cable."""
-        if self._flowing.is_set():
-            self._flowing = trio.Event()
+        self._flowing.clear()
 
     def resume(self) -> None:
         """Undo `cut`, `hold`, `delay_s` and `bytes_per_s`."""

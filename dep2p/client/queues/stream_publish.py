@@ -9,6 +9,7 @@ import anyio
 from msgspec.json import encode
 from msgspec.structs import replace
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.base.seams import entropy
 from dep2p.calls.queues.batch_room import BatchRoom
 from dep2p.client.queues.calls import BrokerCalls, is_malformed, queue_path
@@ -62,8 +63,8 @@ class StreamPublish:
         self._waiting_bytes = 0
         self._has_ended = False
         self._error: Exception | None = None
-        self._came = anyio.Event()
-        self._went = anyio.Event()
+        self._came = Flag(anyio.Event)
+        self._went = Flag(anyio.Event)
         self._done = QueuedMany(messages=0, bytes=0, first_id="", last_id="")
 
     async def run(self, messages: AsyncIterator[bytes]) -> QueuedMany:
@@ -96,7 +97,7 @@ class StreamPublish:
                 while self._waiting and (
                     len(self._waiting) >= _BATCH_ITEMS or self._waiting_bytes + size > _BATCH_BYTES
                 ):
-                    self._went = anyio.Event()
+                    self._went.clear()
                     await self._went.wait()
                 if not self._waiting:
                     self._came.set()
@@ -109,7 +110,7 @@ class StreamPublish:
 
     async def _next_batch(self) -> list[bytes]:
         while not self._waiting and not self._has_ended:
-            self._came = anyio.Event()
+            self._came.clear()
             await self._came.wait()
         bodies, self._waiting, self._waiting_bytes = self._waiting, [], 0
         self._went.set()

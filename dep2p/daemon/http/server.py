@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 import trio
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.base.system.sockets import UNIX_FAMILY, peer_process
 from dep2p.daemon.asgi import ASGIApp
 from dep2p.daemon.bounds import ControlBounds
@@ -42,7 +43,7 @@ class HttpServer:
         """Connections by the process id of their program."""
         self._is_ending = False
         self.refused: int = 0
-        self._none_open = trio.Event()
+        self._none_open = Flag(trio.Event)
 
     @property
     def connection_count(self) -> int:
@@ -85,7 +86,7 @@ class HttpServer:
     async def wait_closed(self) -> None:
         """Wait until no connection is open."""
         while self._connections:
-            self._none_open = trio.Event()
+            self._none_open.clear()
             await self._none_open.wait()
 
     def end_keep_alive(self) -> None:

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 
 import trio
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.calls.topics import TO_ANYONE
 from dep2p.daemon.mqtt.uplink_patience import UplinkPatience
 from dep2p.gossipsub.headers import MessageHeaders
@@ -25,7 +26,7 @@ class PlainPublishes:
         self.patience: UplinkPatience = UplinkPatience()
         self._held_bytes = 0
         self._until_s = float("-inf")
-        self._has_held = trio.Event()
+        self._has_held = Flag(trio.Event)
         self._flushing = trio.StrictFIFOLock()
 
     @property
@@ -66,5 +67,5 @@ class PlainPublishes:
         while True:
             await self._has_held.wait()
             await trio.sleep_until(self._until_s)
-            self._has_held = trio.Event()
+            self._has_held.clear()
             await self.flush()

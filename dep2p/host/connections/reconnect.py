@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.errors import Dep2pError, PeerNotFoundError
 from dep2p.errors.outside_text import one_line
 from dep2p.host.counters import Counters
@@ -40,7 +41,7 @@ class Reconnector:
         self._dial = dial
         self._connections = connections
         self._counters = counters
-        self._changed = trio.Event()
+        self._changed = Flag(trio.Event)
         self._trying: dict[PeerId, trio.CancelScope] = {}
         self._failures: dict[PeerId, str] = {}
         """Why the last dial failed, of peers that are kept and have not been connected since."""
@@ -119,7 +120,7 @@ class Reconnector:
                 deadline_s = self._policy.next_deadline()
                 with new_scope(float("inf") if deadline_s is None else deadline_s):
                     await self._changed.wait()
-                self._changed = trio.Event()
+                self._changed.clear()
 
     def _log_once(self, peer: PeerId) -> None:
         if peer in self._bootstrap and peer not in self._logged:

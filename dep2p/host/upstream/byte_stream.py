@@ -14,6 +14,7 @@ import trio
 from libp2p.stream_muxer.exceptions import MuxedStreamEOF
 lazy from libp2p.abc import IMuxedStream
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.base.concurrency.stall import run_while_moving
 from dep2p.errors import LocalProtocolError, StreamClosedError
 from dep2p.host.interface import Connection, EndCallback, MuxedConnection, ReceiveCallback
@@ -62,7 +63,7 @@ class MuxedByteStream:
         self._eof_sent = False
         self._read_ended = False
         self._error: StreamClosedError | None = None
-        self._changed = trio.Event()
+        self._changed = Flag(trio.Event)
         self._on_data: ReceiveCallback | None = None
         self._on_end: EndCallback | None = None
         self._paused: trio.Event | None = None
@@ -178,8 +179,7 @@ class MuxedByteStream:
             self._writing = False
 
     def _notify(self) -> None:
-        self._changed.set()
-        self._changed = trio.Event()
+        self._changed.pulse()
 
     async def drain(self, low_bytes: int = 0) -> None:
         while self._unsent > low_bytes:

@@ -12,6 +12,7 @@ from typing import Final
 
 import trio
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.gossipsub.effects import Lane, Send
 from dep2p.gossipsub.params import RPC_OVERHEAD_BYTES
 from dep2p.gossipsub.router import Router
@@ -72,7 +73,7 @@ class Backpressure:
         self._links = links
         self._sender = sender
         self._slow_peer_s = slow_peer_s
-        self._room = trio.Event()
+        self._room = Flag(trio.Event)
         self._paused: dict[PeerId, dict[str, None]] = {}
         """The topics and patterns that this hub has paused at each neighbour."""
 
@@ -138,8 +139,7 @@ class Backpressure:
             if not counted:
                 counted = True
                 self._links.counters["publishes_delayed_full_queue"] += 1
-            if self._room.is_set():
-                self._room = trio.Event()
+            self._room.clear()
             with trio.move_on_after(_SPACE_CHECK_S):
                 await self._room.wait()
 

@@ -6,6 +6,7 @@ from typing import Final
 
 import trio
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.node.pubsub.service import PubSub
 from dep2p.node.realm.membership import Membership
 from dep2p.protocols.timing.backoff import Backoff
@@ -25,7 +26,7 @@ class MeshDials:
         self._membership = membership
         self._hold = hold
         self._busy: dict[str, None] = {}
-        self._wake = trio.Event()
+        self._wake = Flag(trio.Event)
         self._retry_at: dict[PeerId, float] = {}
         pubsub.hubs.on_busy = self._on_busy
 
@@ -40,7 +41,7 @@ class MeshDials:
         failures = 0
         while True:
             await self._wake.wait()
-            self._wake = trio.Event()
+            self._wake.clear()
             peers = self._choose()
             async with trio.open_nursery() as nursery:
                 for peer in peers:

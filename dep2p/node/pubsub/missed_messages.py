@@ -29,6 +29,7 @@ from typing import Final
 
 import trio
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.base.encoding.length_prefixed import LengthPrefixedDecoder, encode_length_prefixed
 from dep2p.base.topic_patterns import matches
 from dep2p.errors import Dep2pError, HandlerError, RateLimitedError
@@ -88,7 +89,7 @@ class MissedMessages:
         self._membership = membership
         self._doubtful: dict[_Source, bool] = {}
         """The sources to compare, and whether their author was disconnected: its last messages leave no gap."""
-        self._wake = trio.Event()
+        self._wake = Flag(trio.Event)
         self._passed: dict[PeerId, dict[bytes, _PassedQuestion]] = {}
         """The questions for each author: this node's own, and those that it passes on as a hub."""
         self._answering: set[PeerId] = set()
@@ -117,7 +118,7 @@ class MissedMessages:
     async def _compare_in_rounds(self) -> None:
         while True:
             if not self._doubtful:
-                self._wake = trio.Event()
+                self._wake.clear()
                 await self._wake.wait()
             async with trio.open_nursery() as nursery:
                 for source in self._next_round():

@@ -8,6 +8,7 @@ from typing import Final
 
 import trio
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.errors import Dep2pError
 from dep2p.host.interface import Host
 from dep2p.node.pubsub.logged import mark_of
@@ -57,7 +58,7 @@ class TopicGroups:
         self._chosen_at_s: dict[TopicGroup, dict[PeerId, float]] = {}
         """When each reader was last chosen for a plain message."""
         self._pubsub = pubsub
-        self._joined = trio.Event()
+        self._joined = Flag(trio.Event)
         self._version = (-1, -1)
         self._counts: Counter[str] = Counter()
         self._is_withdrawn = False
@@ -207,7 +208,7 @@ class TopicGroups:
             task_status.started()
             while True:
                 if not self._subscriptions:
-                    self._joined = trio.Event()
+                    self._joined.clear()
                     await self._joined.wait()
                 self._readers.clear()  # presence can change without an event
                 self._report_vanished()

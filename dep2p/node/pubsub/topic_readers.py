@@ -12,6 +12,7 @@ from typing import Final
 
 import trio
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.host.interface import is_tunnelled
 from dep2p.node.messaging.service import Messaging
 from dep2p.node.pubsub.announced_topics import AnnouncedTopics
@@ -43,7 +44,7 @@ class TopicReaders:
         """Set while the node starts or meets a first member: waits briefly until a topic's subscribers are known."""
         self._announced = AnnouncedTopics(pubsub, membership)
         self._dials = SubscriberDials(pubsub, membership, self._announced, self.review)
-        self._wake = trio.Event()
+        self._wake = Flag(trio.Event)
         self._mesh_dials = MeshDials(pubsub, membership, self._dials.hold)
         pubsub.readers = self
         self._topology.leaf_towards = pubsub.interest.neighbour_towards
@@ -69,7 +70,7 @@ class TopicReaders:
 
     async def _announce_uncarried(self) -> None:
         while True:
-            self._wake = trio.Event()
+            self._wake.clear()
             names = self._announced.announce_own()
             self._refresh()
             await self._dials.join_meshes(names)

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple, Protocol
 import trio
 
 from dep2p.base.callbacks import ignore
+from dep2p.base.concurrency.flag import Flag
 from dep2p.errors import Dep2pError, QueueConsumerClosedError, StreamClosedError
 from dep2p.node.queues.client_metrics import Handovers
 from dep2p.node.queues.consumer import BATCH_ITEMS, Consumer
@@ -118,7 +119,7 @@ class ExclusiveConsumer(Consumer):
         self._confirming: dict[tuple[int, int], list[Callable[[Settled | None], None]]] = {}
         self._arrived = trio.lowlevel.ParkingLot()
         self._idle = trio.lowlevel.ParkingLot()
-        self._wake = trio.Event()
+        self._wake = Flag(trio.Event)
         self._is_stepping = False
         self._is_linked = False
         self._is_leaving = False
@@ -366,7 +367,7 @@ class ExclusiveConsumer(Consumer):
         with self._scope:
             beat_at = 0.0
             while True:
-                self._wake = trio.Event()
+                self._wake.clear()
                 now = trio.current_time()
                 if now >= self._liveness.due_at:
                     if self._liveness.check(self._inbox[0].deadline_s if self._inbox else None, now):

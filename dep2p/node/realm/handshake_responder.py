@@ -11,6 +11,7 @@ from typing import Final, Protocol
 
 import trio
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.base.limits import Limits
 from dep2p.errors import (
     ErrorCode,
@@ -108,7 +109,7 @@ class RealmResponder:
         self._responding: dict[int, Responding] = {}
         """The inbound handshakes in progress, oldest first."""
         self._next_responding = 0
-        self._one_over = trio.Event()
+        self._one_over = Flag(trio.Event)
 
     @property
     def at_work(self) -> int:
@@ -178,8 +179,7 @@ class RealmResponder:
             verdict = await drive(stream, core, [], responding.over, verify)
         finally:
             dropped = self._responding.pop(number, None) is None
-            self._one_over.set()
-            self._one_over = trio.Event()
+            self._one_over.pulse()
         if isinstance(verdict, HandshakeFailed) and not connection.is_closed and not dropped:
             if isinstance(verdict.error, NotMemberError) and not verdict.by_peer:
                 self.counts["handshake_no_common_realm"] += 1  # it saw the decoy: no offence

@@ -10,6 +10,7 @@ from typing import Final, Protocol
 import trio
 from cachetools import FIFOCache
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.base.limits import Limits
 from dep2p.errors import (
     Dep2pError,
@@ -100,7 +101,7 @@ class Handshakes:
         self._attempts: dict[int, Attempt] = {}
         self._too_old_at: FIFOCache[PeerId, float] = FIFOCache(_TOO_OLD_MAX)
         self._nursery: trio.Nursery | None = None
-        self._one_over = trio.Event()
+        self._one_over = Flag(trio.Event)
 
     def use(self, nursery: trio.Nursery | None) -> None:
         """Run attempts in this nursery from now on; None: no more attempts."""
@@ -158,8 +159,7 @@ class Handshakes:
         await self._responder.all_over()
 
     def _note_over(self) -> None:
-        self._one_over.set()
-        self._one_over = trio.Event()
+        self._one_over.pulse()
 
     async def wait_for_attempt(self, connection: Connection) -> None:
         """Wait until no handshake that this side initiated is under way on the connection; bounded by its deadline."""

@@ -9,6 +9,7 @@ from typing import Final, Protocol
 
 import trio
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.base.limits import Limits
 from dep2p.errors import (
     Dep2pError,
@@ -88,7 +89,7 @@ class MemberLinks:
         self._links: dict[int, _MemberLink] = {}
         self._by_connection: dict[int, list[int]] = {}
         self._kept: dict[int, trio.Event] = {}
-        self._one_ended = trio.Event()
+        self._one_ended = Flag(trio.Event)
         self._turns = trio.Lock()
         self._paid_at_s = 0.0
         """The end of the pause owed for the parts processed so far."""
@@ -235,8 +236,7 @@ class MemberLinks:
             if not of_connection:
                 del self._by_connection[connection.id]
             self._owner.link_closed(number, connection)
-            self._one_ended.set()
-            self._one_ended = trio.Event()
+            self._one_ended.pulse()
         await self._close(stream, link.error)
 
     async def _read(self, number: int, stream: ByteStream) -> None:

@@ -37,6 +37,7 @@ from typing import Final
 import trio
 from msgspec import Struct
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.base.limits import Limits
 from dep2p.base.seams import entropy, time
 from dep2p.calls.credentials import Realm
@@ -230,7 +231,7 @@ class Membership(LedgerStanding):
         self._ended = trio.Event()
         self._is_leaving = False
         self._has_left = False
-        self._wake = trio.Event()
+        self._wake = Flag(trio.Event)
         self._armed_at = 0.0
         """When `_tick` runs next, unless `_wake` is set earlier."""
         self._addrs = AddrsChanged(())
@@ -658,7 +659,7 @@ class Membership(LedgerStanding):
             due = self._table.next_deadline()
             latest = now + (SEED_TURN_S if self.topology.awaits_first_hub else TICK_S)
             self._armed_at = latest if due is None else min(latest, max(due, now))
-            self._wake = trio.Event()
+            self._wake.clear()
             with trio.move_on_at(self._armed_at):
                 await self._wake.wait()
             now = trio.current_time()

@@ -10,6 +10,7 @@ from typing import Final
 import trio
 from cachetools import FIFOCache
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.errors import PeerNotFoundError
 from dep2p.host.connection_interest import ConnectionInterest
 from dep2p.host.interface import RELAY_INTEREST, Connection, Host, with_round_trips
@@ -95,7 +96,7 @@ class Topology:
         self._last_hubs: tuple[PeerId, ...] = ()
         self._kept: dict[PeerId, None] = {}
         self._lookups: dict[MemberQuery, _Lookup] = {}
-        self._one_verified = trio.Event()
+        self._one_verified = Flag(trio.Event)
         self._has_ended = False
         self._spares_at = 0.0
         self._created_at = math.inf
@@ -279,8 +280,7 @@ class Topology:
     def verified(self, peer: PeerId) -> None:
         """Note a verified connection, and wake those that wait in `call_back`."""
         self.unreached.forget(peer)
-        self._one_verified.set()
-        self._one_verified = trio.Event()
+        self._one_verified.pulse()
 
     def review_leaves(self) -> None:
         """Set `has_only_leaves` on a leaf of a realm without a ledger, once its neighbours' records are there."""

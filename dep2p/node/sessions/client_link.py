@@ -24,6 +24,7 @@ import trio
 from msgspec import Struct
 
 from dep2p.base.concurrency.deadline_heap import DueTimes
+from dep2p.base.concurrency.flag import Flag
 from dep2p.base.limits import Limits
 from dep2p.errors import (
     AccessDeniedError,
@@ -75,7 +76,7 @@ class LinkKeeper:
         self._context = context
         self._calls = calls
         self._opened = opened
-        self._changed = trio.Event()
+        self._changed = Flag(trio.Event)
         self._is_answered = False
         self._answer_timeout = trio.CancelScope()
 
@@ -88,7 +89,7 @@ class LinkKeeper:
         away_since = trio.current_time()
         while not self._core.ended:
             if not self._core.may_attach:
-                self._changed = trio.Event()
+                self._changed.clear()
                 await self._changed.wait()
                 continue
             try:

@@ -8,6 +8,7 @@ from typing import Final, Protocol
 import msgspec
 import trio
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.base.seams import threads
 from dep2p.errors import TraceError, TraceRunningError
 from dep2p.node.tracing.file_reader import TraceFileReader, WriterState
@@ -62,7 +63,7 @@ class SharedTrace:
         """When a collector on another member last got all that there was."""
         self._due_s = float("-inf")
         """When it will probably ask again."""
-        self._end_was_read = trio.Event()
+        self._end_was_read = Flag(trio.Event)
 
     def refusal(self, realms: int) -> str | None:
         """Return why a node in that many realms declines, or None."""
@@ -112,7 +113,7 @@ class SharedTrace:
         Without the last events, reports would take the node for killed until it is back.
         """
         was_on = self._runs.status().is_on
-        self._end_was_read = trio.Event()
+        self._end_was_read.clear()
         await self._runs.stop(reason)
         if was_on:
             with trio.move_on_at(self._due_s + _LINGER_GRACE_S), trio.move_on_after(timeout_s):

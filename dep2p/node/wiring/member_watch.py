@@ -6,6 +6,7 @@ from typing import Final
 
 import trio
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.base.sole_reader import SoleReader
 from dep2p.node.realm.interface import MemberEvent
 from dep2p.protocols.realm.member_table import RealmMember
@@ -43,7 +44,7 @@ class MemberWatch:
         self._dropped = 0
         self._sole = SoleReader("the changes of members")
         self._is_over = False
-        self._wake = trio.Event()
+        self._wake = Flag(trio.Event)
 
     def put(self, realm_id: RealmId, event: MemberEvent) -> None:
         """Take an event; never blocks."""
@@ -69,7 +70,7 @@ class MemberWatch:
             if self._is_over:
                 raise StopAsyncIteration
             with self._sole:
-                self._wake = trio.Event()
+                self._wake.clear()
                 await self._wake.wait()
         if self._dropped:
             dropped, self._dropped = self._dropped, 0

@@ -8,6 +8,7 @@ from typing import Final
 
 import trio
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.base.seams import entropy
 from dep2p.errors import Dep2pError, HandlerError, QueueFullError, StoreError, StoreFullError
 from dep2p.node.delivery.receipts import Receipt
@@ -69,7 +70,7 @@ class QueueNames:
         self._free_since_s: dict[str, float] = {}
         self._contested_since_s: dict[tuple[str, PeerId], float] = {}
         """Since when each other member has claimed a name that this node claims."""
-        self._changed = trio.Event()
+        self._changed = Flag(trio.Event)
         self._counts: Counter[str] = Counter()
 
     def note_change(self) -> None:
@@ -87,7 +88,7 @@ class QueueNames:
             while True:
                 with trio.move_on_after(_REVIEW_S if self._store.is_started else math.inf):
                     await self._changed.wait()
-                self._changed = trio.Event()
+                self._changed.clear()
                 if self._membership.is_loaded:  # until then, every owner would seem to be gone
                     await self._review()
                     self._note_contests()

@@ -12,6 +12,7 @@ import trio
 from msgspec import Struct
 
 from dep2p._version import __version__
+from dep2p.base.concurrency.flag import Flag
 from dep2p.base.files.home_paths import home_path
 from dep2p.base.limits import Limits
 from dep2p.base.seams import threads, time
@@ -136,7 +137,7 @@ class Tracer:
         self._run: _TraceRun | None = None
         self._last: _TraceRun | None = None
         self._changing = trio.Lock()
-        self._wake = trio.Event()
+        self._wake = Flag(trio.Event)
         self._nursery: trio.Nursery | None = None
         self._past: Counter[str] = Counter()
         self._directories: tuple[Path, ...] = ()
@@ -323,7 +324,7 @@ class Tracer:
         while True:
             with trio.move_on_after(_FLUSH_S):
                 await self._wake.wait()
-            self._wake = trio.Event()
+            self._wake.clear()
             self._name_realms(run)
             with trio.CancelScope(shield=True):  # events that left the log reach the file
                 await self._write(run)

@@ -7,6 +7,7 @@ from typing import Final, Never
 import anyio
 
 from dep2p.base.concurrency.exception_groups import first_error
+from dep2p.base.concurrency.flag import Flag
 from dep2p.base.seams import time
 from dep2p.calls.files.attempt import TransferCourse
 from dep2p.calls.files.folders.pages import FolderPages
@@ -58,7 +59,7 @@ class FolderAttempt:
         self._timeout_s = timeout_s
         self._rounds = PageRounds()
         self._motion = StreamMotion(stream, timeout_s, course.line.note_progress)
-        self._answered = anyio.Event()
+        self._answered = Flag(anyio.Event)
         self._held_bytes = self._item_bytes = 0
 
     async def run(self, name: str, transfer_id: bytes, announce_move: AnnounceMove) -> FileTransfer | FileVerdict:
@@ -125,7 +126,7 @@ class FolderAttempt:
             await self._send(records or [WorkingRecord()])
 
     async def _end_round(self, records: Sequence[SenderRecord]) -> None:
-        self._answered = anyio.Event()
+        self._answered.clear()
         await self._send([*records, TurnRecord()])
         await self._answered.wait()
         self._item_bytes = 0

@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 import anyio
 from anyio.to_thread import run_sync
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.base.files.formats import UNREAD_FOLDERS, LaterReleaseError
 from dep2p.base.system.files import NO_FOLLOW, NO_WAIT, read_at
 from dep2p.calls.files.transfer import FileTransfer
@@ -81,7 +82,7 @@ class FolderBacklog:
         self._lists: dict[Path, _FolderList] = {}
         self._appending: _FolderList | None = None
         self._storing = anyio.Lock()
-        self._grown = anyio.Event()
+        self._grown = Flag(anyio.Event)
 
     async def inherit(self) -> None:
         """Take over the lists that ended receivers have left."""
@@ -188,7 +189,7 @@ class FolderBacklog:
     async def next_files(self) -> list[UnreadEntry]:
         """Wait for unread files, and return the oldest few. One task calls this."""
         while (listed := next((each for each in self._lists.values() if _has_lines(each)), None)) is None:
-            self._grown = anyio.Event()
+            self._grown.clear()
             await self._grown.wait()
         found: list[UnreadEntry] = []
         lines = list(_lines(listed, listed.read_bytes, listed.size_bytes))

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 
 import trio
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.errors import Dep2pError
 from dep2p.node.queues.consumer import Consumer
 from dep2p.node.queues.types import MessageDelivery
@@ -27,8 +28,8 @@ class WatchedConsumer:
         """The deliveries without a receipt or a result that `wind_down` could not release."""
         self._taken_late: list[Key] = []
         self._has_taken_late = trio.Event()
-        self._sent = trio.Event()
-        self._heard = trio.Event()
+        self._sent = Flag(trio.Event)
+        self._heard = Flag(trio.Event)
         self._wound_down = trio.Event()
 
     def set_ready(self, max_in_flight: int) -> None:
@@ -128,7 +129,7 @@ class WatchedConsumer:
             receipts.busy_until(trio.current_time())  # forgets the messages that timed out
             first = receipts.first_unread()
             if first is None:
-                self._sent = trio.Event()
+                self._sent.clear()
                 await self._sent.wait()
                 continue
             nearly_at, overdue_at = first
@@ -140,7 +141,7 @@ class WatchedConsumer:
         unread = receipts.unread_at_timeout()
         self.stop(unread)
         while (until := receipts.busy_until(now := trio.current_time())) > now:
-            self._heard = trio.Event()
+            self._heard.clear()
             with trio.move_on_at(until):
                 await self._heard.wait()
         return len(unread)

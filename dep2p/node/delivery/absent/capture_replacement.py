@@ -17,6 +17,7 @@ from typing import Final
 import trio
 from msgspec import Struct, msgpack
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.base.topic_patterns import includes
 from dep2p.node.delivery.absent.backfill import Backfill, waiting_record
 from dep2p.node.delivery.absent.member_replacement import HeirClaim, MemberReplacement
@@ -81,7 +82,7 @@ class CaptureReplacement:
         self._backfill = backfill
         self._kept_since_s = kept_since_s
         self._ended: dict[PeerId, _EndedCaptures] = {}
-        self._has_work = trio.Event()
+        self._has_work = Flag(trio.Event)
 
     def restore(self) -> None:
         """Load the captures that have ended."""
@@ -264,7 +265,7 @@ class CaptureReplacement:
     async def run(self) -> None:
         """Delete the messages that other captures or successors have taken over, until cancelled."""
         while True:
-            self._has_work = trio.Event()
+            self._has_work.clear()
             for member in list(self._ended):
                 for lane in filter(self.is_orphaned, self._lanes_of(member)):
                     await self._log.sweep(lane, lane.core.next_number, partial(self._taken_over, lane))

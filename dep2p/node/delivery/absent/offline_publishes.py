@@ -12,6 +12,7 @@ from typing import Final
 import trio
 from msgspec import Struct, msgpack, structs
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.base.topic_patterns import matches
 from dep2p.node.delivery.absent.backfill import Backfill
 from dep2p.node.delivery.lane_choice.reader_lanes import ReaderLanes
@@ -104,7 +105,7 @@ class OfflinePublishes:
         self._lanes = lanes
         self._backfill = backfill
         self._period: _Period | None = None
-        self._has_work = trio.Event()
+        self._has_work = Flag(trio.Event)
 
     def restore(self) -> None:
         """Resume the offline period during which the node stopped, if there is one."""
@@ -126,7 +127,7 @@ class OfflinePublishes:
             self._discovery.knows(name)
         while True:
             self.end_if_in_touch()
-            self._has_work = trio.Event()
+            self._has_work.clear()
             for number in (UNASKED_LANE, PRECAUTION_LANE):
                 lane, period = self._lane(number), self._period
                 end = period.first if period is not None and period.lane == number else lane.core.next_number

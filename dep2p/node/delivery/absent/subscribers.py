@@ -14,6 +14,7 @@ from weakref import WeakValueDictionary
 import trio
 from msgspec import msgpack
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.base.topic_patterns import matches
 from dep2p.node.delivery.absent.backfill import Backfill
 from dep2p.node.delivery.lane_choice.reader_lanes import ReaderLanes
@@ -64,7 +65,7 @@ class AbsentReaders:
         """From this number on, the lane may have copies that only members needed which are back."""
         self._receipts: WeakValueDictionary[int, CrowdReceipt] = WeakValueDictionary()
         self._given_way_until: dict[Filters | None, int] = {}
-        self._has_work = trio.Event()
+        self._has_work = Flag(trio.Event)
         backfill.on_copied.append(self._on_copied)
 
     @property
@@ -87,7 +88,7 @@ class AbsentReaders:
         """Report what no backfill has delivered, and delete the copies that have no reader."""
         gaps = self._context.gaps
         while True:
-            self._has_work = trio.Event()
+            self._has_work.clear()
             self.shares.save()
             self.hand_over([each for each in self.firsts if self._directory.get(each).away_since_s is None])
             for lane in self._log.lanes_of(ReaderPool.ABSENT):

@@ -12,6 +12,7 @@ from typing import Final
 import trio
 from msgspec import msgpack
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.base.topic_patterns import matches
 from dep2p.node.delivery.absent.backfill import Backfill
 from dep2p.node.delivery.lane_choice.reader_lanes import ReaderLanes
@@ -52,7 +53,7 @@ class VanishedReaders:
         self._backfill = backfill
         self._owed: dict[PeerId, list[OwedMessages]] = {}
         """For the members that have returned, what their backfill has not copied yet."""
-        self._has_absences = trio.Event()
+        self._has_absences = Flag(trio.Event)
         backfill.on_copied.append(self._on_copied)
 
     def restore(self) -> None:
@@ -66,7 +67,7 @@ class VanishedReaders:
             if member not in self._owed:
                 self._tell_gaps(PeerId(member), owed)
         while True:
-            self._has_absences = trio.Event()
+            self._has_absences.clear()
             now_s = self._context.ages.now_s()
             for member in self.absences.before(now_s - _COUNTED_S):
                 self.absences.end(member)

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 
 import trio
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.node.delivery.lane_choice.client_lanes import ClientLanes
 from dep2p.node.delivery.log.message_log import MessageLog
 from dep2p.node.delivery.readers.known import KnownReaders
@@ -22,7 +23,7 @@ class ReaderLanes:
         self._log = log
         self._directory = known.directory
         self._job_lanes: dict[PeerSender, None] = {}
-        self._has_jobs = trio.Event()
+        self._has_jobs = Flag(trio.Event)
 
     def lane(self, peer: PeerId, topic: str) -> PeerSender:
         """Return a reader's lane for what a program publishes."""
@@ -86,5 +87,5 @@ class ReaderLanes:
             self._job_lanes = {each: None for each in self._job_lanes if each.backlog}
             if self._job_lanes:
                 return list(self._job_lanes)
-            self._has_jobs = trio.Event()
+            self._has_jobs.clear()
             await self._has_jobs.wait()

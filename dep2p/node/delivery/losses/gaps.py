@@ -13,6 +13,7 @@ from typing import Final
 import trio
 from msgspec import Struct, msgpack
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.base.token_bucket import TokenBucket
 from dep2p.control.losses import ACCEPTED_MESSAGES
 from dep2p.node.delivery.receipts import Receipt
@@ -372,7 +373,7 @@ class DropReports:
         self._notes = notes
         self._note = note
         self._counts = counts
-        self._changed = trio.Event()
+        self._changed = Flag(trio.Event)
 
     def lose(self, counter: str, count: int = 1) -> None:
         """Count dropped messages for the next report to the operator. ``counter`` names their cause in `_CAUSES`."""
@@ -392,7 +393,7 @@ class DropReports:
         """
         writes, recorder = TokenBucket(1 / 60, burst=20), DropRecorder(place, ACCEPTED_MESSAGES, on_loss)
         while True:
-            self._changed = trio.Event()
+            self._changed.clear()
             for counter, cause in _CAUSES.items():
                 if count := int(self._notes.get(counter, 0)):
                     if await recorder.record(cause, count):

@@ -16,6 +16,7 @@ from typing import Final
 import trio
 from msgspec import Struct, msgpack, structs
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.base.limits import delivery_age_s
 from dep2p.errors import ProtocolError
 from dep2p.identity import verify
@@ -94,7 +95,7 @@ class KnownReaders:
         self._gone_since_s: dict[PeerId, float] = {}
         """Both are in the order of their times."""
         self._readable: dict[PeerId, tuple[RightSet, RowSieve]] = {}
-        self._needs_review = trio.Event()
+        self._needs_review = Flag(trio.Event)
         self._all_due_s = 0.0
         self._rights_version = -1
         self._tables_max = _TABLES_PER_MEMBER * context.limits.members_per_realm_max
@@ -120,7 +121,7 @@ class KnownReaders:
             while True:
                 with trio.move_on_at(self._all_due_s):
                     await self._needs_review.wait()
-                self._needs_review = trio.Event()
+                self._needs_review.clear()
                 count = self._review_due()
                 await trio.sleep(_PAUSE_S + count / _MEMBERS_PER_S)
         finally:

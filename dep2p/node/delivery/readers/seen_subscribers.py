@@ -6,6 +6,7 @@ from typing import Final
 import trio
 from msgspec import Struct, msgpack
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.host.interface import Connection
 from dep2p.node.delivery.context import DeliveryContext
 from dep2p.node.delivery.readers.known import KnownReaders
@@ -56,7 +57,7 @@ class SeenSubscribers:
         self._links = links
         self._due: dict[PeerId, None] = {}
         """The members that the next save looks at: those that have changed, and those that were present at the last."""
-        self._changed = trio.Event()
+        self._changed = Flag(trio.Event)
         self._interest.follow_absent(self._due.setdefault)
         known.subscribers.append(self._on_listing)
 
@@ -92,7 +93,7 @@ class SeenSubscribers:
             self.note_change()
             task_status.started()
             while True:
-                self._changed = trio.Event()
+                self._changed.clear()
                 names = self.save()
                 on_saved()
                 await trio.sleep(_PAUSE_S + names / _NAMES_PER_S)

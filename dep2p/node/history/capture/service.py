@@ -17,6 +17,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from dep2p.base.concurrency.contained import run_contained
+from dep2p.base.concurrency.flag import Flag
 from dep2p.base.concurrency.shared_nursery import shared_nursery
 from dep2p.base.limits import Limits
 from dep2p.base.topic_patterns import has_wildcard, includes, matcher, matches, pattern_tokens
@@ -179,7 +180,7 @@ class Captures:
         self._crash_loops = CrashLoops()
         self._pace = LiveFirst()
         self._reviewing = trio.Lock()
-        self._needs_review = trio.Event()
+        self._needs_review = Flag(trio.Event)
         self._nursery: trio.Nursery | None = None
 
     @cached_property
@@ -201,7 +202,7 @@ class Captures:
                 serving.callback(self._messaging.on_request(HISTORY_REQUEST, self._answer, concurrency=_REQUESTS_MAX))
                 task_status.started()
                 while True:
-                    self._needs_review = trio.Event()
+                    self._needs_review.clear()
                     is_watching = self._store.is_shared or bool(self._queues())
                     with trio.move_on_after(_REVIEW_S if is_watching else math.inf):
                         await self._needs_review.wait()

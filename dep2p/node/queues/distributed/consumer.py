@@ -16,6 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dep2p.base.callbacks import ignore
+from dep2p.base.concurrency.flag import Flag
 from dep2p.errors import Dep2pError, QueueConsumerClosedError, QueueNotFoundError, StreamClosedError
 from dep2p.node.queues.client_metrics import Handovers
 from dep2p.node.queues.consumer import BATCH_ITEMS, Consumer
@@ -202,7 +203,7 @@ class DistributedConsumer(Consumer):
         self._turns: dict[_ShardSubscription, None] = {}
         """The shards whose messages went back, in the order in which they are asked again."""
         self._arrived = trio.lowlevel.ParkingLot()
-        self._wake = trio.Event()
+        self._wake = Flag(trio.Event)
         self._scope = trio.CancelScope()
 
     # Life
@@ -216,7 +217,7 @@ class DistributedConsumer(Consumer):
                     nursery.start_soon(self._follow_moves)
                     nursery.start_soon(self._return_surplus)
                     while self.error is None:
-                        self._wake = trio.Event()
+                        self._wake.clear()
                         await self._follow(nursery)
                         with trio.move_on_after(float("inf") if self.is_exclusive else _CHECK_S):
                             await self._wake.wait()

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from dep2p.base.concurrency.contained import run_contained
 from dep2p.base.concurrency.exception_groups import first_error
+from dep2p.base.concurrency.flag import Flag
 from dep2p.errors import (
     ChannelNotFoundError,
     Dep2pError,
@@ -139,7 +140,7 @@ class QueueController:
             self._pending_deletions,
             self._moves,
         )
-        self._wake = trio.Event()
+        self._wake = Flag(trio.Event)
         self._steps: dict[tuple[str, str], None] = {}
         """Queues with an unfinished step, each with its own task, so that a hung node blocks only its own queues."""
         self._locks: dict[str, trio.Lock] = {}
@@ -676,7 +677,7 @@ class QueueController:
                 nursery.start_soon(self._failover_sync.run)
             releasing: set[Queue] = set()
             while True:
-                self._wake = trio.Event()
+                self._wake.clear()
                 distributed = [key for key, found in self._engine.registry.queues.items() if found.locations]
                 self._reported = {key: why for key, why in self._reported.items() if key in distributed}
                 for key in distributed:

@@ -11,6 +11,7 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.errors import Dep2pError
 from dep2p.node.queues.remote.abandoned_receives import Ask, Receivings, Start
 from dep2p.node.queues.remote.call_watch import CallWatch
@@ -51,10 +52,10 @@ class PartitionReceive:
         self._receivings = receivings
         self._due_s = trio.current_time() + request.wait_s
         self._outcome: ReceivedMessages | Exception = ReceivedMessages(messages=())
-        self._wanted = trio.Event()
+        self._wanted = Flag(trio.Event)
         """Set while a receive waits for the answer."""
         self._wanted.set()
-        self._left = trio.Event()
+        self._left = Flag(trio.Event)
         self._ready = trio.Event()
 
     @property
@@ -89,7 +90,7 @@ class PartitionReceive:
         """End a request that was left, if its node answers a later one first: then its store is slow, not its link."""
         while True:
             await self._left.wait()
-            self._left = trio.Event()
+            self._left.clear()
             with trio.move_on_after(_STORE_S):
                 await self._wanted.wait()
                 continue  # a receive waits for it again, so the questions would only load the link
@@ -158,7 +159,7 @@ class PartitionReceive:
         """Let the request go on without a receive that waits. Return False if it is too late for that."""
         if self._ready.is_set():
             return False
-        self._wanted = trio.Event()
+        self._wanted.clear()
         self._left.set()
         return True
 

@@ -7,6 +7,7 @@ from typing import Final
 
 import trio
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.errors import ChannelNotFoundError, Dep2pError, QueueNotFoundError
 from dep2p.node.queues.broker.engine import QueueEngine
 from dep2p.node.queues.broker.ownership import StoreOwnership
@@ -44,7 +45,7 @@ class PendingDeletions:
         self._realm_id = realm_id
         self._shards = shards
         self._alone = alone
-        self._wake = trio.Event()
+        self._wake = Flag(trio.Event)
         self._handovers: dict[tuple[str, str], ShardHandover] = {}
 
     @property
@@ -115,7 +116,7 @@ class PendingDeletions:
     async def run(self) -> None:
         """Delete shards and channels when their node is reachable."""
         while True:
-            self._wake = trio.Event()
+            self._wake.clear()
             by_node = self._by_node()
             async with trio.open_nursery() as nursery:
                 for node, each in by_node.items():

@@ -31,6 +31,7 @@ from functools import partial
 import trio
 
 from dep2p.base.concurrency.contained import run_contained
+from dep2p.base.concurrency.flag import Flag
 from dep2p.errors import ChannelNotFoundError, Dep2pError, QueueAccessError, QueueConsumerClosedError, StreamClosedError
 from dep2p.node.queues.consumer import BATCH_ITEMS, Consumer
 from dep2p.node.queues.following.locator import RETRY_S, ChannelHome, ChannelLocator
@@ -126,7 +127,7 @@ class FollowingConsumer(Consumer):
         self._options = options
         self._home = home
         self._state: _State = _Consuming()
-        self._has_failed = trio.Event()
+        self._has_failed = Flag(trio.Event)
         """`receive` sets it when the present consumer fails, so that `run` searches at once."""
         self._receivers = trio.lowlevel.ParkingLot()
         """Where `receive` waits in `_Searching`."""
@@ -149,7 +150,7 @@ class FollowingConsumer(Consumer):
             with self._life:
                 while not isinstance(self._state, _Unfollowed | _Ended):
                     is_away = not self._locator.may_answer(self._home.host)
-                    self._has_failed = trio.Event()
+                    self._has_failed.clear()
                     if not isinstance(self._state, _Found) and (is_in_doubt or is_away or self._failure() is not None):
                         try:
                             await self._search()

@@ -8,6 +8,7 @@ from typing import Final
 import trio
 from cachetools import FIFOCache
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.errors import (
     Dep2pError,
     ErrorCode,
@@ -177,7 +178,7 @@ class BrokerDirectory:
         self._is_owner = is_owner
         self._allowing_for = allowing_for
         self._broker_directory: FIFOCache[PeerId, BrokerRoute] = FIFOCache(_ROUTES_MAX)
-        self._wake = trio.Event()
+        self._wake = Flag(trio.Event)
 
     def to(self, peer: PeerId) -> BrokerRoute:
         """Return the route to the member of that name."""
@@ -195,7 +196,7 @@ class BrokerDirectory:
     async def run(self) -> None:
         """Keep the brokers of queues in use up to date, until cancelled."""
         while True:
-            self._wake = trio.Event()
+            self._wake.clear()
             now = trio.current_time()
             for broker_route in self._broker_directory.values():
                 link = self._pool.links.get(broker_route.at)

@@ -12,6 +12,7 @@ from msgspec import Struct
 from dep2p.base.concurrency.call_lines import CallLines
 from dep2p.base.concurrency.deadlines import DeadlineTimer
 from dep2p.base.concurrency.exception_groups import open_nursery_unwrapped
+from dep2p.base.concurrency.flag import Flag
 from dep2p.base.concurrency.latch import Latch
 from dep2p.base.limits import Limits
 from dep2p.errors import (
@@ -145,7 +146,7 @@ class PeerPublisher:
         self._calls = CallLines[_PublishBatch](trio.Event)
         """The calls that wait until fewer bytes are pending."""
         self._room = trio.lowlevel.ParkingLot()
-        self._wake = trio.Event()
+        self._wake = Flag(trio.Event)
         self._paused_until_s = 0.0
         self._has_worked = False
         self._link: QueueLink | None = None
@@ -268,7 +269,7 @@ class PeerPublisher:
                 await trio.sleep(self._paused_until_s - now)
                 continue
             if self._next() is None or len(self._in_flight) >= _BATCHES_IN_FLIGHT:
-                self._wake = trio.Event()
+                self._wake.clear()
                 await self._wake.wait()
                 continue
             try:
@@ -276,7 +277,7 @@ class PeerPublisher:
                 await link.out.wait_for_space(self._waiting[0].bytes if self._waiting else 0)
                 batch = self._next()
                 if self._would_overtake(link):
-                    self._wake = trio.Event()
+                    self._wake.clear()
                     await self._wake.wait()
                 elif batch is not None:  # otherwise it was withdrawn meanwhile
                     self._send(link, batch)

@@ -28,6 +28,7 @@ from typing import Final, Protocol
 
 import trio
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.base.files.presence import exists
 from dep2p.base.limits import Limits, limits_in_force
 from dep2p.base.seams import threads
@@ -186,10 +187,10 @@ class AdmissionService:
         self._held: deque[tuple[int, SendLedger | LinkJudged]] = deque()
         """Effects in order, each with the version that must be on disk first."""
         self._version = self._signed_version = self._saved_version = 0
-        self._save_due = trio.Event()
-        self._saved = trio.Event()
+        self._save_due = Flag(trio.Event)
+        self._saved = Flag(trio.Event)
         self._save_failure: str | None = None
-        self._answered = trio.Event()
+        self._answered = Flag(trio.Event)
         self._unsaved_joins: list[LedgerEntry] | None = None
         """None when the whole ledger has to be written."""
         self._has_appended = self._has_unreported_joins = False
@@ -296,8 +297,7 @@ class AdmissionService:
         self._wake_waiters()
 
     def _wake_waiters(self) -> None:
-        self._answered.set()
-        self._answered = trio.Event()
+        self._answered.pulse()
 
     def knows(self, subject: str) -> bool:
         """Whether this node has what the ledger says about a peer id or a name. Only a leaf may have to ask."""
@@ -372,7 +372,7 @@ class AdmissionService:
     async def _save_changes(self, path: Path) -> None:
         while True:
             await self._save_due.wait()
-            self._save_due = trio.Event()
+            self._save_due.clear()
             version, joins, self._unsaved_joins = self._version, self._unsaved_joins, []
             self._has_appended = joins is not None
             try:
@@ -385,8 +385,7 @@ class AdmissionService:
                 self._unsaved_joins = None
                 self._note_save_failure(error)
             self._saved_version = version
-            self._saved.set()
-            self._saved = trio.Event()
+            self._saved.pulse()
             self._release()
             self._remove_mark()
 

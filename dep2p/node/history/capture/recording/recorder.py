@@ -14,6 +14,7 @@ from typing import Final
 import trio
 from msgspec import Struct
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.base.token_bucket import TokenBucket
 from dep2p.errors import (
     Dep2pError,
@@ -95,7 +96,7 @@ class Recorder:
         self._waiting: deque[RpcMessage] = deque()
         self._bytes = 0
         """The size of the messages that are waiting or being written."""
-        self._came = trio.Event()
+        self._came = Flag(trio.Event)
         self._is_stalled = False
         self._lines = TokenBucket(_LINES_PER_S, burst=4)
         self._log = queue.logs[queue.partition_ids[0]]
@@ -162,7 +163,7 @@ class Recorder:
     async def _write_published(self) -> None:
         while True:
             if not self._waiting:
-                self._came = trio.Event()
+                self._came.clear()
                 await self._came.wait()
             await self._write_batch()
             if self._is_stalled or self._bytes * 2 <= _HOLD_BYTES:

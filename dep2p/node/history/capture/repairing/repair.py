@@ -21,6 +21,7 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
+from dep2p.base.concurrency.flag import Flag
 from dep2p.base.topic_patterns import matcher
 from dep2p.errors import Dep2pError, PeerNotFoundError, ProtocolError, StoreError
 from dep2p.errors.outside_text import one_line
@@ -189,7 +190,7 @@ class Repair:
         self._recorder = recorder
         self._others: dict[PeerId, _Other] = {}
         self._round = 0
-        self._wanted = trio.Event()
+        self._wanted = Flag(trio.Event)
         self._ended = trio.lowlevel.ParkingLot()
         self._filling = trio.Lock()
         self._impatient_until_s = 0.0
@@ -232,7 +233,7 @@ class Repair:
         """Run a round of repair with each reachable copy, every `INTERVAL_S` or on demand, until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
-                self._wanted = trio.Event()
+                self._wanted.clear()
                 self._round += 1
                 for source, other in self._reachable():
                     if not other.problem:
