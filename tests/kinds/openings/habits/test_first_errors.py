@@ -1,5 +1,8 @@
 """The first errors that a newcomer meets name the next step."""
 
+import subprocess
+import sys
+
 import pytest
 
 import dep2p
@@ -21,9 +24,9 @@ def test_the_first_errors_name_the_right_call(play):
     play(scenario)
 
 
-def test_dir_shows_the_names_that_have_not_loaded(monkeypatch):
-    monkeypatch.delitem(vars(dep2p), "Node", raising=False)
-    assert set(dep2p.__all__) <= set(dir(dep2p))
+def test_dir_shows_the_names_that_have_not_loaded():
+    program = "import dep2p, sys; assert {*dep2p.__all__} <= {*dir(dep2p)} and 'dep2p.node' not in sys.modules"
+    subprocess.run([sys.executable, "-c", program], check=True)
 
 
 @pytest.mark.parametrize("section", ["", "[limits]", "[pubsub]"])
