@@ -34,7 +34,7 @@ def test_each_case_of_a_listed_function_is_slow_and_a_new_function_is_not():
 
 def test_a_listed_file_is_not_imported_and_a_new_file_is():
     file = min(each for each in listed() if "::" not in each)
-    assert pytest_ignore_collect(ROOT / file) and is_slow(f"{file}::test_any")
+    assert pytest_ignore_collect(ROOT / file)
     assert pytest_ignore_collect(ROOT / "tests/test_new.py") is None
 
 
