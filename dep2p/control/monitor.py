@@ -320,6 +320,8 @@ class ReliableMessageRow(PeerBoundRow, frozen=True, kw_only=True, tag="reliable"
     error: Annotated[str, _column("Last error")]
     message_id: str
     may_have_been_taken: bool
+    code: str = ""
+    """Its `OutcomeCode`."""
     state_label: str = ""
     """The words to show in place of ``state``, if any: "awaits program" for ``delivered``."""
 

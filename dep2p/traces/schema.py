@@ -310,7 +310,8 @@ class DeliveryEvent(NetworkEvent, tag="delivery"):
     At the sender: ``created``, ``sending`` (with ``attempt`` from 1), ``acknowledged``, ``failed``, ``expired``,
     ``dropped``, ``left_to_repair``. At the receiver: ``received`` (given to the handler) and ``repeated`` (a copy was
     recognised). ``msg`` is the same at both ends unless a hub forwards it; ``position`` is the number in its id.
-    A publish has a ``topic``, and a direct message the ``name`` of its handler.
+    A publish has a ``topic``, and a direct message the ``name`` of its handler. One that has failed or expired has the
+    ``code`` of its outcome, beside the ``reason``.
     """
 
     msg: bytes
@@ -323,6 +324,7 @@ class DeliveryEvent(NetworkEvent, tag="delivery"):
     reason: str | None = None
     attrs: dict[str, str] | None = None
     name: str | None = None
+    code: str | None = None
 
 
 class HoldEvent(NetworkEvent, tag="hold"):
@@ -333,6 +335,7 @@ class HoldEvent(NetworkEvent, tag="hold"):
     ``captured``: a ``queue`` has stored it. ``relayed``: the mesh has brought it, from the member in ``reason``.
     ``shared``: it has gone to a subscription group or an MQTT shared subscription that has workers at ``peer``.
     ``pooled``: offline subscribers share one copy of it, and each gets its ``held`` only when it returns.
+    An end other than ``acknowledged`` has the ``code`` of its outcome.
     """
 
     msg: bytes
@@ -344,6 +347,7 @@ class HoldEvent(NetworkEvent, tag="hold"):
     partition: int | None = None
     position: int | None = None
     attrs: dict[str, str] | None = None
+    code: str | None = None
 
 
 class SessionTraceEvent(TraceEvent, tag="session"):

@@ -7,6 +7,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
+from dep2p.protocols.delivery.outcome_codes import OutcomeCode
+
 _OVERHEAD_BYTES: Final = 256
 """What a listed message takes besides its texts, so that the byte limit also bounds a list of empty messages."""
 
@@ -35,6 +37,7 @@ class LostMessage:
     reason: str
     may_have_been_taken: bool
     """Whether the receiver may have handled the message although no acknowledgement came. A replay may repeat it."""
+    code: OutcomeCode = OutcomeCode.UNKNOWN
 
     @property
     def id(self) -> str:

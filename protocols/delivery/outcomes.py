@@ -10,7 +10,9 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct, msgpack
 
-from dep2p.protocols.delivery.parcels import CURSOR_BYTES_MAX, SIGNATURE_BYTES
+from dep2p.protocols.delivery.outcome_codes import SUCCESS, MessageOutcome
+from dep2p.protocols.delivery.outcome_words import decode_rejection, rejection_number, words_for_level_16
+from dep2p.protocols.delivery.parcels import CURSOR_BYTES_MAX, SIGNATURE_BYTES, decoded
 
 _SETTLED_SPANS: Final = 16
 """How many spans are kept after the author has settled them, to recognise late duplicates from another holder."""
@@ -22,11 +24,11 @@ _LOW: Final = itemgetter(0)
 
 
 class OutcomeSpan(NamedTuple):
-    """An inclusive range of message numbers that were rejected for one reason, or handled if ``reason`` is empty."""
+    """An inclusive range of message numbers with one outcome."""
 
     low: int
     high: int
-    reason: str
+    outcome: MessageOutcome
 
 
 class RunNumber(NamedTuple):
@@ -36,7 +38,23 @@ class RunNumber(NamedTuple):
     number: int
 
 
-class RunOutcomes(Struct, array_like=True, omit_defaults=True):
+_NO_NUMBER: Final = RunNumber(b"", 0)
+
+
+class _EncodedOutcomes(Struct, array_like=True):
+    """`RunOutcomes` on disk and in a cursor. A handled span has an empty text."""
+
+    spans: dict[bytes, list[tuple[int, int, str]]] = {}
+    settled: int = 0
+    forgotten: int = 0
+    doubted_run: bytes = b""
+    passed: RunNumber = _NO_NUMBER
+    codes: bytes = b""
+    """A byte for each rejected span. A reader cannot know the level of a cursor's author, and one of level 16 ignores
+    this field, but would refuse a longer span."""
+
+
+class RunOutcomes(Struct):
     """A reader's results for one lane: those of the messages that the author has not settled yet, and a few older
     ones."""
 
@@ -46,27 +64,29 @@ class RunOutcomes(Struct, array_like=True, omit_defaults=True):
     forgotten: int = 0
     """The highest number whose outcome is no longer known."""
     doubted_run: bytes = b""
-    passed: RunNumber = RunNumber(b"", 0)
+    passed: RunNumber = _NO_NUMBER
     """The run of the latest new message, and the highest number that the author has settled in that run."""
 
-    def of(self, run: bytes, number: int) -> str | None:
-        """Return "" for a handled message, the reason for a rejected one, and None for any other."""
+    def of(self, run: bytes, number: int) -> MessageOutcome | None:
+        """Return `SUCCESS` for a handled message, the reason for a rejected one, and None for any other."""
         spans = self.spans.get(run, [])
         at = bisect_right(spans, number, key=_LOW)
-        return spans[at - 1].reason if at and number <= spans[at - 1].high else None
+        return spans[at - 1].outcome if at and number <= spans[at - 1].high else None
 
-    def add(self, run: bytes, number: int, reason: str) -> None:
-        """Record a message's outcome, unless it already has one. An empty ``reason`` means handled."""
-        spans, reason = self.spans.setdefault(run, []), reason[:_REASON_CHARS]
+    def add(self, run: bytes, number: int, outcome: MessageOutcome) -> None:
+        """Record a message's outcome, unless it already has one."""
+        spans = self.spans.setdefault(run, [])
+        if len(outcome.text) > _REASON_CHARS:
+            outcome = MessageOutcome(outcome.code, outcome.text[:_REASON_CHARS])
         start = end = bisect_right(spans, number, key=_LOW)
         low = high = number
         if start and spans[start - 1].high >= number:
             return
-        if start and spans[start - 1].high == number - 1 and spans[start - 1].reason == reason:
+        if start and spans[start - 1].high == number - 1 and spans[start - 1].outcome == outcome:
             start, low = start - 1, spans[start - 1].low
-        if end < len(spans) and spans[end].low == number + 1 and spans[end].reason == reason:
+        if end < len(spans) and spans[end].low == number + 1 and spans[end].outcome == outcome:
             end, high = end + 1, spans[end].high
-        spans[start:end] = [OutcomeSpan(low, high, reason)]
+        spans[start:end] = [OutcomeSpan(low, high, outcome)]
 
     def may_be_stale(self, run: bytes, number: int) -> bool:
         """Whether a holder's message without a recorded outcome may be an old duplicate, or one that its author has
@@ -111,6 +131,34 @@ class RunOutcomes(Struct, array_like=True, omit_defaults=True):
         found, room = RunOutcomes(), CURSOR_BYTES_MAX - SIGNATURE_BYTES - _SPAN_BYTES
         for run, spans in self.spans.items():
             for span in spans:
-                if span.high > self.settled and (room := room - _SPAN_BYTES - len(span.reason.encode())) >= 0:
+                if span.high > self.settled and (room := room - _SPAN_BYTES - len(span.outcome.text.encode())) >= 0:
                     found.spans.setdefault(run, []).append(span)
-        return msgpack.encode([found.spans])
+        return found.encode(is_cursor=True)
+
+    def encode(self, *, is_cursor: bool = False) -> bytes:
+        """Encode the outcomes for `decode_outcomes`."""
+        codes = bytearray()
+
+        def text_of(outcome: MessageOutcome) -> str:
+            if outcome == SUCCESS:
+                return ""
+            codes.append(rejection_number(outcome))
+            return words_for_level_16(outcome) or outcome.code
+
+        spans = {run: [(low, high, text_of(one)) for low, high, one in its] for run, its in self.spans.items()}
+        fields = spans, self.settled, self.forgotten, self.doubted_run, self.passed, bytes(codes)
+        return msgpack.encode(fields if codes or not is_cursor else [spans])
+
+
+def decode_outcomes(encoded: bytes) -> RunOutcomes:
+    """Decode a cursor, or the stored outcomes of a lane. Raises ProtocolError."""
+    found = decoded(encoded, _EncodedOutcomes)
+    codes = iter(found.codes)
+
+    def outcome_of(text: str) -> MessageOutcome:
+        return decode_rejection(text, next(codes, None)) if text else SUCCESS
+
+    spans = {
+        run: [OutcomeSpan(low, high, outcome_of(text)) for low, high, text in its] for run, its in found.spans.items()
+    }
+    return RunOutcomes(spans, found.settled, found.forgotten, found.doubted_run, found.passed)

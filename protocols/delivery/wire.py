@@ -15,8 +15,11 @@ from msgspec import Struct
 from dep2p.errors import ProtocolError
 from dep2p.errors.outside_text import cut_utf8
 from dep2p.protocols.delivery.lanes import has_link
+from dep2p.protocols.delivery.outcome_codes import MessageOutcome
+from dep2p.protocols.delivery.outcome_words import decode_rejection, rejection_number, words_for_level_16
 from dep2p.protocols.wire.frame import HEADER, HEADERS, VERSION, Frame, FrameType, encode_frame
 from dep2p.protocols.wire.headers import HeaderMap
+from dep2p.protocols.wire.levels import OUTCOME_CODES, WIRE_LEVEL
 
 EPOCH_BYTES: Final = 8
 NUMBER_MAX: Final = 0xFFFF_FFFF
@@ -75,7 +78,7 @@ class Ack:
     """
     handled: list[tuple[int, int]] = field(default_factory=list[tuple[int, int]])
     """The numbers of the messages that were handled successfully, as inclusive ranges."""
-    rejected: list[tuple[int, str]] = field(default_factory=list[tuple[int, str]])
+    rejected: list[tuple[int, MessageOutcome]] = field(default_factory=list[tuple[int, MessageOutcome]])
     """The number of each message that the receiver refuses for good, with the reason."""
     is_idle: bool = False
     """Whether the receiver has reported all results and runs no handler. Its other received messages wait for a
@@ -144,13 +147,15 @@ def decode_batch(frame: Frame, split: Callable[[bytes], tuple[HeaderMap, bytes]]
     return headers, bodies
 
 
-def encode_ack(ack: Ack) -> bytes:
-    """Encode an ACK frame. At most `RANGES_MAX` ranges and as many rejections: see `split_ack`."""
+def encode_ack(ack: Ack, level: int = WIRE_LEVEL) -> bytes:
+    """Encode an ACK frame for a sender of that wire level. `split_ack` keeps it within `RANGES_MAX`."""
     parts = [_COUNTS.pack(ack.received, len(ack.handled), len(ack.rejected))]
     parts += [_RANGE.pack(low, high) for low, high in ack.handled]
     for number, reason in ack.rejected:
-        text = cut_utf8(reason, REASON_BYTES_MAX - 1)
+        text = cut_utf8(reason.text if level >= OUTCOME_CODES else words_for_level_16(reason), REASON_BYTES_MAX - 1)
         parts.append(_REJECTED.pack(number, len(text)) + text)
+    if level >= OUTCOME_CODES:
+        parts.append(bytes(rejection_number(reason) for _number, reason in ack.rejected))
     if ack.is_idle:
         parts.append(_IDLE)
     return encode_frame(_ACK, b"".join(parts))
@@ -174,7 +179,7 @@ def decode_ack(frame: Frame) -> Ack:
         if not 1 <= low <= high:
             raise ProtocolError(f"invalid ACK of the range {low} to {high}")
         handled.append((low, high))
-    rejected: list[tuple[int, str]] = []
+    texts: list[tuple[int, str]] = []
     for _ in range(rejections):
         if at + _REJECTED.size > len(payload):
             raise ProtocolError("ACK is cut off")
@@ -184,10 +189,12 @@ def decode_ack(frame: Frame) -> Ack:
         if len(text) != size or not number:
             raise ProtocolError("ACK is cut off or rejects number 0")
         at += size
-        rejected.append((number, text.decode("utf-8", "replace")))
-    is_idle = not handled and not rejected and payload[at:] == _IDLE
-    if at != len(payload) and not is_idle:
+        texts.append((number, text.decode("utf-8", "replace")))
+    is_idle = not handled and not texts and payload[at:] == _IDLE
+    codes = b"" if is_idle else payload[at:]
+    if len(codes) not in (0, rejections):
         raise ProtocolError("ACK with trailing bytes")
+    rejected = [(number, decode_rejection(text, codes[i] if codes else None)) for i, (number, text) in enumerate(texts)]
     return Ack(received, handled, rejected, is_idle)
 
 
@@ -210,7 +217,9 @@ def as_ranges(numbers: Iterable[int]) -> list[tuple[int, int]]:
     return ranges
 
 
-def split_ack(received: int, numbers: Sequence[int], rejected: Sequence[tuple[int, str]]) -> list[bytes]:
+def split_ack(
+    received: int, numbers: Sequence[int], rejected: Sequence[tuple[int, MessageOutcome]], level: int = WIRE_LEVEL
+) -> list[bytes]:
     """Encode handled ``numbers`` and rejections as one or more ACK frames, each within the size limit."""
     ranges = as_ranges(numbers)
     if len(ranges) == 1 and not rejected:
@@ -218,5 +227,7 @@ def split_ack(received: int, numbers: Sequence[int], rejected: Sequence[tuple[in
     frames: list[bytes] = []
     size = 256
     for start in range(0, max(len(ranges), len(rejected), 1), size):
-        frames.append(encode_ack(Ack(received, ranges[start : start + size], list(rejected[start : start + size]))))
+        frames.append(
+            encode_ack(Ack(received, ranges[start : start + size], list(rejected[start : start + size])), level)
+        )
     return frames

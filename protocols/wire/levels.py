@@ -14,5 +14,7 @@ OLDEST_WIRE_LEVEL: Final = 16
 
 # The table: each name is the level from which the other end understands it.
 
+OUTCOME_CODES: Final = 17
+"""The rejections in an ACK of reliable delivery have codes."""
 BARE_SUBSCRIBED: Final = 17
 """A consumer sends counts and the values of jobs without a marker byte in SUBSCRIBED."""

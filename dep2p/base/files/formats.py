@@ -72,7 +72,7 @@ STORE_SCHEMES: Final = ("postgresql", "postgres", "mysql", "mariadb", "redis", "
 """The schemes of the addresses of these servers."""
 
 DELIVERY: Final = StoredFormat(
-    "delivery.sqlite", {"0.1.0": 2, "0.2.0": 5, "0.3.0": 7, "0.5.0": 8, "0.6.0": 9, "0.7.0": 10}, "0.7.0"
+    "delivery.sqlite", {"0.1.0": 2, "0.2.0": 5, "0.3.0": 7, "0.5.0": 8, "0.6.0": 9, "0.7.0": 10, "0.17.0": 11}, "0.7.0"
 )
 MQTT_SESSIONS: Final = StoredFormat(
     "the records in mqtt/REALM.sqlite", {"0.4.0": 0, "0.5.0": 1, "0.6.0": 2, "0.16.0": 3}, "0.5.0"

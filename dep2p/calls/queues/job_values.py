@@ -2,6 +2,7 @@
 
 from typing import Any, Final, NamedTuple
 
+from dep2p.base.arguments import WrongTypeError
 from dep2p.base.encoding.bodies import CONTENT_TYPE, JSON, TEXT, BodyDecoder, encode_typed
 from dep2p.errors.outside_text import cut_utf8
 from dep2p.protocols.queues.jobs import JobValue, ValueForm
@@ -22,7 +23,7 @@ def encode_value(returned: object, bytes_max: int) -> tuple[JobValue | None, str
     try:
         body, content_type = encode_typed(returned)
     except Exception as error:  # a value's own code can raise anything
-        cause = str(error).rpartition("pydantic model: ")[2]
+        cause = error.__context__ if isinstance(error, WrongTypeError) and error.__context__ else error
         return None, cut_utf8(f"its result cannot be encoded: {cause}", REASON_BYTES_MAX).decode()
     if len(body) > bytes_max:
         return None, too_large_text(len(body), bytes_max)

@@ -6,9 +6,10 @@ from typing import Final
 from dep2p.daemon.mqtt.taken_messages import TakenMessages
 from dep2p.daemon.mqtt.trace_events import TracedClients
 from dep2p.node.delivery.arrival import Arrival
+from dep2p.protocols.delivery.outcome_codes import MessageOutcome, OutcomeCode
 from dep2p.protocols.mqtt.failover import Failover
 
-_MOVED: Final = "its MQTT client had moved to another site"
+_MOVED: Final = MessageOutcome(OutcomeCode.READER_GONE, "its MQTT client had moved to another site")
 
 
 class MovedSubscribers:

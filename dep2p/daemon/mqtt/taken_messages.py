@@ -24,6 +24,7 @@ from dep2p.daemon.mqtt.shared_jobs import BACKLOG_FULL
 from dep2p.gossipsub.headers import OwnHeader
 from dep2p.node.delivery.arrival import Arrival
 from dep2p.protocols.delivery.lanes import PARCEL_LANES
+from dep2p.protocols.delivery.outcome_codes import MessageOutcome
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.delivery.records import RECORDS_MAX
 from dep2p.protocols.mqtt.lane_places import LanePlace, LanePlaces
@@ -58,9 +59,9 @@ class TakenMessages:
     def __init__(self, places: LanePlaces, restored_places: LanePlaces) -> None:
         self._places = places
         self._restored_places = restored_places
-        self._by_lanes: OrderedDict[bytes, str] = OrderedDict()
-        """By id, the refusal that a repeat must report again; empty if the message was accepted."""
-        self._by_gossip: FIFOCache[bytes, str] = FIFOCache(_RECENT_MAX)
+        self._by_lanes: OrderedDict[bytes, MessageOutcome | None] = OrderedDict()
+        """By id, the refusal that a repeat must report again; None if the message was accepted."""
+        self._by_gossip: FIFOCache[bytes, MessageOutcome | None] = FIFOCache(_RECENT_MAX)
         """The same for the messages that gossip has brought. A program's moves to `_by_lanes` with its second copy."""
         self._refused_at: FIFOCache[bytes, LanePlace] = FIFOCache(_RECENT_MAX)
         """The place of each refused message. At another place it is an operator's replay, and so is new."""
@@ -88,7 +89,7 @@ class TakenMessages:
         is_new_in_lane = self._advance(arrival, is_stored=is_stored)
         if OwnHeader.LOGGED_FOR not in arrival.message.headers.own:  # gossip does not carry it
             return is_new_in_lane
-        self.remember(arrival.message.id, "")
+        self.remember(arrival.message.id, None)
         return is_new_in_lane and arrival.message.id not in self._by_gossip
 
     def record_if_new_job(self, arrival: Arrival) -> bool:
@@ -114,7 +115,7 @@ class TakenMessages:
                 self.refuse(arrival)
             self.note_delivered(arrival, is_stored=is_stored)
         if _is_in(self._restored_places, arrival):
-            self.remember(message_id, "")  # another link may bring it too
+            self.remember(message_id, None)  # another link may bring it too
             if self._restored_places.was_refused(*_lasting_place(arrival)):
                 self.refuse(arrival)
             return False
@@ -124,7 +125,7 @@ class TakenMessages:
         if message_id in self._by_lanes:
             arrival.refusal = self._by_lanes[message_id]
             return False
-        self.remember(message_id, "")
+        self.remember(message_id, None)
         return True
 
     def _advance(self, arrival: Arrival, *, is_stored: bool) -> bool:
@@ -158,7 +159,7 @@ class TakenMessages:
 
     def note_gossiped(self, message_id: bytes, *, was_dropped: bool) -> None:
         """Record that gossip has brought a message before its lane. ``was_dropped``: a session had no room for it."""
-        self._by_gossip[message_id] = BACKLOG_FULL if was_dropped else ""
+        self._by_gossip[message_id] = BACKLOG_FULL if was_dropped else None
 
     def refuse(self, arrival: Arrival) -> None:
         """Record that a session had no room for a program's message, so that its receipt fails."""
@@ -171,7 +172,7 @@ class TakenMessages:
         """Commit a message's refusal together with its other deliveries."""
         self._places.refuse(*_lasting_place(arrival))
 
-    def remember(self, message_id: bytes, refusal: str) -> None:
+    def remember(self, message_id: bytes, refusal: MessageOutcome | None) -> None:
         """Skip a message if it comes again, and answer it with ``refusal``. An earlier answer stays."""
         self._by_lanes.setdefault(message_id, refusal)
         if len(self._by_lanes) > _RECENT_MAX:

@@ -36,6 +36,7 @@ from dep2p.node.pubsub.topic_readers import TopicReaders
 from dep2p.node.realm.interface import MemberEvent
 from dep2p.node.realm.membership import Membership
 from dep2p.protocols.delivery.lanes import CLIENT_LANES
+from dep2p.protocols.delivery.outcome_codes import MEMBER_LEFT
 from dep2p.protocols.delivery.readers.directory import MemberReaders
 from dep2p.protocols.delivery.readers.rows import ReaderRow, RowState
 from dep2p.protocols.realm.statement import TopicGroup
@@ -232,7 +233,7 @@ class RealmReaders:
         """Fail the MQTT clients' messages for a member that has left, which would otherwise wait for 30 days."""
         for lane in self._log.lanes_of(member):
             if lane.lane in CLIENT_LANES:
-                self._log.outcomes.fail_all(lane, "the receiver has left the realm")
+                self._log.outcomes.fail_all(lane, MEMBER_LEFT)
 
     def _expect_admission(self) -> None:
         """Let the next publishes wait for a member that has connected to this lone node, and is not admitted yet."""

@@ -45,6 +45,7 @@ from dep2p.node.tracing.backlogs import Backlog
 from dep2p.node.tracing.event_log import TraceLog
 from dep2p.protocols.delivery.lanes import JOB_LANES, LANE_SPAN, MAIN_LANE, PRECAUTION_LANE, UNASKED_LANE
 from dep2p.protocols.delivery.lost import LostMessage
+from dep2p.protocols.delivery.outcome_codes import MessageOutcome
 from dep2p.protocols.delivery.records import decode_topic_record, encode_topic_record
 from dep2p.protocols.delivery.room import SMALL_SHARE, WARN_FROM
 from dep2p.protocols.delivery.states import MAY_ARRIVE, PATIENCE_S, DeliveryState
@@ -76,14 +77,14 @@ def checked_ttl_s(ttl_s: float) -> float:
     return ttl_s
 
 
-def _why_waiting(captures: CaptureKeeper, lane: PeerSender, message: Receipt) -> str:
+def _why_waiting(captures: CaptureKeeper, lane: PeerSender, message: Receipt) -> MessageOutcome:
     if lane.lane == UNASKED_LANE:
-        return "kept until a hub says who else subscribes"
+        return MessageOutcome(message.code, "kept until a hub says who else subscribes")
     if lane.lane != MAIN_LANE and captures.is_orphaned(lane):
         return captures.why_waiting(lane, message)
     if lane.lane in JOB_LANES and lane.is_orphaned:
         return AWAITS_WORKER
-    return "" if lane.link is not None else lane.last_error
+    return MessageOutcome(message.code, "" if lane.link is not None else lane.last_error)
 
 
 def _payload_bytes(message: Receipt | LostMessage) -> int:
@@ -562,6 +563,7 @@ class ReliableDelivery:
                 age_s=max(0.0, (now_us - message.created_us) / 1e6),
                 last_error=message.reason,
                 may_have_been_taken=message.may_have_been_taken,
+                code=message.code,
                 ttl_s=message.ttl_ms / 1_000 or delivery_age_s(self.context.limits),
             )
             for message in self._lost.all()
@@ -671,7 +673,8 @@ class ReliableDelivery:
                 size_bytes=_payload_bytes(message),
                 tries=message.tries,
                 age_s=now - message.created_s,
-                last_error=_why_waiting(self.topics.capture_replacement, lane, message),
+                last_error=(why := _why_waiting(self.topics.capture_replacement, lane, message)).text,
+                code=why.code,
                 backlog=lane.backlog - at,
                 ttl_s=message.ttl_s or delivery_age_s(self.context.limits),
             )

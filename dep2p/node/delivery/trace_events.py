@@ -21,8 +21,9 @@ from dep2p.protocols.delivery.lanes import (
     split_key,
 )
 from dep2p.protocols.delivery.lost import LostMessage
+from dep2p.protocols.delivery.outcome_codes import OutcomeCode
 from dep2p.protocols.delivery.parcels import SIGNATURE_BYTES, Parcel, decoded
-from dep2p.protocols.delivery.records import PASSED_ON, decode_topic_record
+from dep2p.protocols.delivery.records import decode_topic_record
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.protocols.delivery.wire import delivery_message_id
 from dep2p.traces import schema
@@ -85,7 +86,7 @@ def member_backlogs(
 
 def _word_for(message: Receipt, state: DeliveryState) -> str | None:
     word = _STATES.get(state)
-    if word == "failed" and (message.reason == PASSED_ON or is_left_to_other_readers(message)):
+    if word == "failed" and (message.code is OutcomeCode.PASSED_ON or is_left_to_other_readers(message)):
         return "passed_on"
     return "left_to_repair" if message.is_spare and word in ("failed", "expired") else word
 
@@ -107,10 +108,14 @@ def trace_hold(log: TraceLog, message: Receipt, state: DeliveryState, realm: Rea
     if reader == log.node and not outer.group:  # a job that stays here tells that no other worker misses it
         return
     author, word = peer_id_bytes(PeerId(outer.author or log.node)), "held" if word == "created" else word
-    reason = None if word in ("held", "acknowledged") else message.reason
+    reason, code = (None, None) if word in ("held", "acknowledged") else (message.reason, message.code.value)
     for record in records:
         if log.is_sampled(msg := sha256(author + record.seqno).digest()[:16]):
-            log.put(schema.HoldEvent(V, log.node, 0, log.t_us(), msg, record.topic, word, reader, reason, realm=realm))
+            log.put(
+                schema.HoldEvent(
+                    V, log.node, 0, log.t_us(), msg, record.topic, word, reader, reason, code=code, realm=realm
+                )
+            )
 
 
 def trace_pooled(log: TraceLog, message: Receipt, realm: RealmId) -> None:
@@ -148,6 +153,7 @@ class TracedStatuses(Statuses):
             position = message.lane * LANE_SPAN + number
             event = schema.DeliveryEvent(V, log.node, 0, log.t_us(), msg, peer, word, topic, attempt, position)
             event.reason, event.name, event.realm = message.reason or None, None if topic else message.name, realm
+            event.code = message.code.value if state in (DeliveryState.FAILED, DeliveryState.EXPIRED) else None
             log.put(event)
         if word in ("failed", "expired") and message.topic and not message.head:
             self._record_loss(message, realm)

@@ -7,15 +7,22 @@ from typing import Final, Literal
 from msgspec import Struct
 
 from dep2p.gossipsub.headers import MessageHeaders
+from dep2p.protocols.delivery.outcome_codes import MessageOutcome, OutcomeCode
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.types import PeerId
 
 TTL_MAX_S: Final = 30 * 86_400.0
 """The longest time to live that a program may ask for: 30 days. MQTT messages take theirs from a setting instead."""
-AWAITS_CAPTURE: Final = "its capture has ended: it is kept until a member captures its topic"
-AWAITS_WORKER: Final = "its member was removed: it is kept until its group has a worker on another member"
-AWAITS_SUCCESSOR: Final = "its member was replaced: it is kept until the successor subscribes to its topic"
-"""These three texts appear in `OutboxItem.last_error`, to explain why a message is still pending."""
+AWAITS_CAPTURE: Final = MessageOutcome(
+    OutcomeCode.AWAITS_CAPTURE, "its capture has ended: it is kept until a member captures its topic"
+)
+AWAITS_WORKER: Final = MessageOutcome(
+    OutcomeCode.AWAITS_WORKER, "its member was removed: it is kept until its group has a worker on another member"
+)
+AWAITS_SUCCESSOR: Final = MessageOutcome(
+    OutcomeCode.AWAITS_SUCCESSOR, "its member was replaced: it is kept until the successor subscribes to its topic"
+)
+"""These three appear in an `OutboxItem`, to explain why a message is still pending."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +46,7 @@ class OutboxItem:
     """How many messages wait for the same reader, from this one on. Of a long backlog, only the start is listed."""
     ttl_s: float = 0.0
     """The age at which a pending message expires; for a lost one, the time to live of a replay."""
+    code: OutcomeCode = OutcomeCode.PENDING
 
 
 class DeadlyMessage(Struct, frozen=True):

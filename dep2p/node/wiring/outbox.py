@@ -136,6 +136,7 @@ def _summary(item: OutboxItem, realm: str) -> OutboxMessage:
         tries=item.tries,
         age_s=round(item.age_s, 3),
         last_error=item.last_error,
+        code=item.code.value,
         may_have_been_taken=item.may_have_been_taken,
         backlog=item.backlog,
         ttl_s=item.ttl_s or None,

@@ -16,6 +16,8 @@ from functools import partial
 from itertools import repeat, takewhile
 from operator import attrgetter
 
+from dep2p.protocols.delivery.outcome_codes import SUCCESS
+from dep2p.protocols.delivery.outcome_words import rejection_number
 from dep2p.protocols.delivery.seats.parts import (
     FilterLog,
     OpenMessage,
@@ -138,4 +140,7 @@ def _stored_seat[C](seat: Seat[C], end: int) -> StoredSeat:
 
 def _stored_message[C](message: OpenMessage[C]) -> StoredOpenMessage:
     places = [(log.key, offset) for log, offset in message.places if offset < log.stored_end]
-    return StoredOpenMessage(message.deadline_s, places, message.outcome)
+    if (outcome := message.outcome) is None:
+        return StoredOpenMessage(message.deadline_s, places, None)
+    code = None if outcome == SUCCESS else rejection_number(outcome)
+    return StoredOpenMessage(message.deadline_s, places, outcome.text, code)

@@ -19,6 +19,7 @@ from dep2p.node.delivery.types import AWAITS_CAPTURE, AWAITS_WORKER, DeadlyMessa
 from dep2p.node.history.capture.positions.crash_loops import CrashLoop
 from dep2p.protocols.capture.aside import AsideSummary
 from dep2p.protocols.capture.condition import AsideCondition, CaptureCondition, ChannelTrouble, DeniedCapture
+from dep2p.protocols.delivery.outcome_codes import NO_OUTCOME
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.protocols.queues.admin import ReaderLag
 from dep2p.protocols.queues.aging.retention import ShortHistory
@@ -57,8 +58,8 @@ def every_finding():
         lags=[(REALM, durable)],
         jobs=[(REALM, "events", each) for each in jobs],
         readers=[
-            OutboxItem("", "bob", "n", "t", DeliveryState.SENDING, 1, 1, 900, why)
-            for why in ("", AWAITS_CAPTURE, AWAITS_WORKER)
+            OutboxItem("", "bob", "n", "t", DeliveryState.SENDING, 1, 1, 900, why.text, code=why.code)
+            for why in (NO_OUTCOME, AWAITS_CAPTURE, AWAITS_WORKER)
         ],
         rooms=[FillingRoom(kind, 1, 2, [("bob", 1)]) for kind in ("outbox", "shared", "holder")],
     )

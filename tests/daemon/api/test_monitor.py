@@ -253,7 +253,9 @@ def test_a_member_with_several_late_readers_is_named_once_and_this_node_as_such(
 
 @pytest.mark.parametrize(("reason", "advice"), [(AWAITS_WORKER, "another member"), (AWAITS_SUCCESSOR, "successor")])
 def test_nobody_is_told_to_start_a_member_that_was_removed(reason, advice):
-    waiting = OutboxItem("", "12D3", "jobs", "jobs", DeliveryState.SENDING, 1, 1, 480, reason, backlog=2)
+    waiting = OutboxItem(
+        "", "12D3", "jobs", "jobs", DeliveryState.SENDING, 1, 1, 480, reason.text, backlog=2, code=reason.code
+    )
     [finding] = attention_of(NodeCondition(peer="own", readers=[waiting]))
     assert finding.text.endswith("…12D3 (2 for 8 min)") and "Start these members" not in finding.todo
     assert advice in finding.todo and "`dep2p outbox drop --peer 12D3`" in finding.todo

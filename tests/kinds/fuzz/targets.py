@@ -44,7 +44,8 @@ from dep2p.identity import Identity
 from dep2p.node.delivery.arrival import message_of_record
 from dep2p.node.delivery.base.signatures import SignedRecords
 from dep2p.protocols.delivery.mesh import MeshMessage, MeshParcel
-from dep2p.protocols.delivery.outcomes import OutcomeSpan, RunOutcomes
+from dep2p.protocols.delivery.outcome_codes import SUCCESS, MessageOutcome
+from dep2p.protocols.delivery.outcomes import OutcomeSpan, RunOutcomes, decode_outcomes
 from dep2p.protocols.delivery.parcels import LaneReport, Parcel, ParcelAddress, ParcelUpload, decode_upload, decoded
 from dep2p.protocols.delivery.readers import wire as readers_wire
 from dep2p.protocols.delivery.readers.filter_index import FilterIndex
@@ -117,7 +118,7 @@ def _parcels(data: bytes) -> None:
             assert decoded(msgpack.encode(parcel), Parcel) == parcel
     with suppress(ProtocolError):
         for report in decoded(data, list[LaneReport]):
-            assert isinstance(decoded(report.cursor[64:], RunOutcomes).of(b"run", 7), str | None)
+            assert isinstance(decode_outcomes(report.cursor[64:]).of(b"run", 7), MessageOutcome | None)
     for kind in (list[MeshMessage], MeshParcel, PlacesAsked, PlacesHandled):
         with suppress(ProtocolError):
             assert decoded(msgpack.encode(found := decoded(data, kind)), kind) == found
@@ -147,7 +148,9 @@ def _reader_seeds():
 def _parcel_seeds() -> list[bytes]:
     member, record = peer_id_bytes(_OWN.peer_id), TopicRecord("a.b", bytes(8), b"", b"21.5", run=b"run")
     parcel = msgpack.encode(Parcel([ParcelAddress(member, 3, 7, 6)], [record], [0], [300]))
-    report = LaneReport(member, 3, bytes(64) + RunOutcomes({b"run": [OutcomeSpan(7, 8, "")]}).cursor(), (b"run", 8))
+    report = LaneReport(
+        member, 3, bytes(64) + RunOutcomes({b"run": [OutcomeSpan(7, 8, SUCCESS)]}).cursor(), (b"run", 8)
+    )
     return [msgpack.encode(ParcelUpload([bytes(64) + parcel], [(member, 1)])), msgpack.encode([report])]
 
 

@@ -7,6 +7,7 @@ from contextlib import suppress
 import pytest
 
 from dep2p.errors import ProtocolError
+from dep2p.protocols.delivery.outcome_codes import handler_failure
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.delivery.sender import DeliveryPolicy, Outgoing, SendWindow
 from dep2p.protocols.delivery.states import ENDS, DeliveryState
@@ -132,7 +133,7 @@ def test_any_frames_leave_the_receiver_bounded_and_handle_nothing_twice(
                     one = working.pop(rng.randrange(len(working)))
                     match rng.randrange(3):
                         case 0:
-                            window.reject(one, "no")
+                            window.reject(one, handler_failure("no"))
                         case 1:
                             window.abandon(one)
                         case _:

@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dep2p.errors import LocalProtocolError, ProtocolError
+from dep2p.protocols.delivery.outcome_codes import MessageOutcome, OutcomeCode, handler_failure
 from dep2p.protocols.delivery.receiver import REASON_UNKNOWN, ReceiveWindow
 from dep2p.protocols.delivery.sender import RETRIES_USED_UP, TOO_OLD, DeliveryPolicy, Outgoing, SendWindow
 from dep2p.protocols.delivery.states import DeliveryState
@@ -56,9 +57,9 @@ def _add(window: SendWindow[Outgoing], now: float = 0.0) -> Outgoing:
 
 def test_the_vectors_of_the_specification() -> None:
     assert encode_hello(Hello(EPOCH, 41)).hex() == "01110000000000000000000c" + "0001020304050607" + "00000029"
-    ack = Ack(9, [(3, 7)], [(8, "no")])
+    ack = Ack(9, [(3, 7)], [(8, handler_failure("no"))])
     assert encode_ack(ack).hex() == (
-        "011000000000000000000017" + "00000009" + "0001" + "0001" + "00000003" + "00000007" + "00000008" + "02" + "6e6f"
+        "011000000000000000000018" + "00000009" + "0001" + "0001" + "00000003" + "00000007" + "00000008" + "026e6f01"
     )
     assert decode_ack(_frame(encode_ack(ack))) == ack
     assert decode_hello(_frame(encode_hello(Hello(EPOCH, 41)))) == Hello(EPOCH, 41)
@@ -100,8 +101,10 @@ def test_any_bytes_are_a_batch_or_a_protocol_error(payload: bytes, flags: int, r
 @given(st.sets(st.integers(1, 300)), st.dictionaries(st.integers(1, 300), st.text(max_size=300), max_size=40))
 def test_acks_say_what_they_were_given(numbers: set[int], rejected: dict[int, str]) -> None:
     handled: list[int] = []
-    reasons: dict[int, str] = {}
-    for data in split_ack(300, list(numbers), list(rejected.items())):
+    reasons = {}
+    for data in split_ack(
+        300, list(numbers), [(number, MessageOutcome(OutcomeCode.REJECTED, text)) for number, text in rejected.items()]
+    ):
         ack = decode_ack(_frame(data))
         assert ack.received == 300
         handled += [number for low, high in ack.handled for number in range(low, high + 1)]
@@ -109,7 +112,7 @@ def test_acks_say_what_they_were_given(numbers: set[int], rejected: dict[int, st
     assert sorted(handled) == sorted(numbers)
     assert list(reasons) == list(rejected)
     for number, text in rejected.items():
-        assert text.encode("utf-8", "replace").startswith(reasons[number].encode()[:200])
+        assert text.encode("utf-8", "replace").startswith(reasons[number].text.encode()[:200])
 
 
 def test_ranges_do_not_touch() -> None:
@@ -165,7 +168,7 @@ def test_duplicate_and_old_acks_are_passed_over() -> None:
     window.take(0.0, 100)
     window.on_ack(Ack(handled=[(1, 1)]), 1.0)
     before = list(seen)
-    window.on_ack(Ack(handled=[(1, 1)], rejected=[(1, "no")]), 1.0)
+    window.on_ack(Ack(handled=[(1, 1)], rejected=[(1, handler_failure("no"))]), 1.0)
     assert seen == before
 
 
@@ -174,7 +177,12 @@ def test_an_ack_of_what_was_never_sent_is_a_violation_and_changes_nothing() -> N
     _add(window)
     window.link_up(0.0)
     window.take(0.0, 100)
-    for ack in (Ack(received=2), Ack(handled=[(1, 2)]), Ack(handled=[(1, NUMBER_MAX)]), Ack(rejected=[(2, "")])):
+    for ack in (
+        Ack(received=2),
+        Ack(handled=[(1, 2)]),
+        Ack(handled=[(1, NUMBER_MAX)]),
+        Ack(rejected=[(2, handler_failure())]),
+    ):
         with pytest.raises(ProtocolError, match="last one sent is 1"):
             window.on_ack(ack, 1.0)
     assert list(window.unsettled) == [1]
@@ -193,7 +201,7 @@ def test_a_silent_receiver_is_tried_as_often_as_allowed_and_then_the_message_has
         now = deadline
         window.on_deadline(now)
     assert sent == 4
-    assert message.reason == RETRIES_USED_UP
+    assert message.outcome == RETRIES_USED_UP
     assert seen[-1] == (1, DeliveryState.FAILED)
     assert message.sent_s == 15.0
 
@@ -246,7 +254,7 @@ def test_what_was_passed_over_has_all_its_tries_when_the_receiver_falls_silent()
         window.on_deadline(now)
         window.take(now, 100)
     assert left.state is DeliveryState.FAILED
-    assert left.reason == RETRIES_USED_UP
+    assert left.outcome == RETRIES_USED_UP
 
 
 def test_the_last_attempt_waits_again_after_the_sender_was_suspended() -> None:
@@ -258,7 +266,7 @@ def test_the_last_attempt_waits_again_after_the_sender_was_suspended() -> None:
     assert [each.state for each in messages] == [DeliveryState.SENDING] * 2
     assert window.next_deadline() == 225.0
     window.on_deadline(225.0)
-    assert [each.reason for each in messages] == [RETRIES_USED_UP] * 2
+    assert [each.outcome for each in messages] == [RETRIES_USED_UP] * 2
 
 
 def test_links_that_end_cost_no_try() -> None:
@@ -277,7 +285,7 @@ def test_a_message_expires_with_and_without_a_link() -> None:
     away = _add(window, 1.0)
     assert window.next_deadline() == 11.0
     window.on_deadline(11.0)
-    assert (away.state, away.reason) == (DeliveryState.EXPIRED, TOO_OLD)
+    assert (away.state, away.outcome) == (DeliveryState.EXPIRED, TOO_OLD)
     there = _add(window, 20.0)
     window.link_up(20.0)
     window.take(20.0, 100)
@@ -308,7 +316,7 @@ def test_what_failed_is_not_settled_before_its_removal_is_on_disk() -> None:
         _add(window)
     window.link_up(0.0)
     window.take(0.0, 1_000)
-    window.on_ack(Ack(3, [(1, 1), (3, 3)], [(2, "no")]), 0.0)
+    window.on_ack(Ack(3, [(1, 1), (3, 3)], [(2, handler_failure("no"))]), 0.0)
     window.leave(2)
     assert (window.settled, window.is_settled) == (1, False)
     with pytest.raises(LocalProtocolError):
@@ -326,7 +334,7 @@ def test_the_window_and_the_numbers_are_bounded() -> None:
     assert not window.is_full
     with pytest.raises(LocalProtocolError):
         window.renew(b"x" * 8)
-    window.drop(1, "dropped")
+    window.drop(1, MessageOutcome(OutcomeCode.DROPPED, "dropped"))
     window.next_number = NUMBER_MAX + 1
     assert window.is_full
     assert window.is_settled
@@ -338,8 +346,8 @@ def test_the_window_and_the_numbers_are_bounded() -> None:
 def test_dropping_ends_a_message_once() -> None:
     window, seen = _window()
     message = _add(window)
-    assert window.drop(1, "dropped by request")
-    assert not window.drop(1, "again")
+    assert window.drop(1, MessageOutcome(OutcomeCode.DROPPED, "dropped by request"))
+    assert not window.drop(1, MessageOutcome(OutcomeCode.DROPPED, "again"))
     assert message.reason == "dropped by request"
     window.link_up(0.0)
     assert window.take(0.0, 100)[1] == []
@@ -366,9 +374,9 @@ def test_what_came_before_is_recognised_also_after_a_restart() -> None:
 def test_a_rejected_message_stays_rejected_until_it_is_settled() -> None:
     window = ReceiveWindow(EPOCH)
     window.begin(1)
-    window.reject(1, "no")
+    window.reject(1, handler_failure("no"))
     assert window.begin(1) == "rejected"
-    assert window.reason(1) == "no"
+    assert window.reason(1) == handler_failure("no")
     window.on_hello(Hello(EPOCH, 1))
     assert window.begin(1) == "handled"
     assert window.dump() == (1, []) and not window.dump_rejected()
@@ -379,8 +387,8 @@ def test_a_rejected_message_is_not_taken_for_handled_after_a_restart_or_when_the
     numbers = range(1, 5_001)
     for number in numbers:
         window.begin(number)
-        window.reject(number, "no")
-    assert window.reason(1) == "no" and window.reason(5_000) == REASON_UNKNOWN
+        window.reject(number, handler_failure("no"))
+    assert window.reason(1) == handler_failure("no") and window.reason(5_000) == handler_failure(REASON_UNKNOWN.text)
     floor, done = window.dump()
     again = ReceiveWindow(EPOCH, floor=floor, done=done, rejected=window.dump_rejected())
     for each in (window, again):

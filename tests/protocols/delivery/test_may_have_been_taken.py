@@ -3,6 +3,7 @@
 import pytest
 
 from dep2p.errors import DeliveryExpiredError, DeliveryFailedError
+from dep2p.protocols.delivery.outcome_codes import MessageOutcome, OutcomeCode, handler_failure
 from dep2p.protocols.delivery.sender import DeliveryPolicy, Outgoing, SendWindow
 from dep2p.protocols.delivery.states import DeliveryState, raise_unless_acknowledged
 from dep2p.protocols.delivery.wire import Ack
@@ -51,7 +52,7 @@ def test_one_of_an_earlier_run_may_have_been_taken_by_then() -> None:
 def test_one_that_the_receiver_refused_was_not_taken() -> None:
     core = window()
     message = sent(core)
-    core.on_ack(Ack(1, [], [(1, "no")]), 1.0)
+    core.on_ack(Ack(1, [], [(1, handler_failure("no"))]), 1.0)
     assert message.state is DeliveryState.FAILED
     assert not message.may_have_been_taken
 
@@ -60,7 +61,7 @@ def test_one_that_was_dropped_here_after_it_was_sent_may_have_been_taken() -> No
     core = window()
     message = sent(core)
     assert not message.may_have_been_taken  # it is under way
-    assert core.drop(1, "dropped")
+    assert core.drop(1, MessageOutcome(OutcomeCode.DROPPED, "dropped"))
     assert message.may_have_been_taken
 
 

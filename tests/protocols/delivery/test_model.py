@@ -7,6 +7,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
+from dep2p.protocols.delivery.outcome_codes import handler_failure
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.delivery.sender import DeliveryPolicy, Outgoing, SendWindow
 from dep2p.protocols.delivery.states import ENDS, DeliveryState
@@ -128,7 +129,7 @@ class DeliveryMachine(RuleBasedStateMachine):
                 self._report([frame.req_id], [])
             case "rejected":
                 assert frame.req_id in self.refused
-                self._report([], [(frame.req_id, "no")])
+                self._report([], [(frame.req_id, handler_failure("no"))])
             case _:
                 assert frame.req_id in self.working
 
@@ -147,10 +148,10 @@ class DeliveryMachine(RuleBasedStateMachine):
             self.receiver.finish(number)
         else:
             self.refused[number] = None
-            self.receiver.reject(number, "no")
+            self.receiver.reject(number, handler_failure("no"))
         self.unrecorded[number] = None
         if records:
-            self._report([number] if takes else [], [] if takes else [(number, "no")])
+            self._report([number] if takes else [], [] if takes else [(number, handler_failure("no"))])
 
     @rule(takes=st.lists(st.booleans(), min_size=1, max_size=4), is_heard=st.booleans())
     def a_whole_round(self, takes: list[bool], is_heard: bool) -> None:

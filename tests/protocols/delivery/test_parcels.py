@@ -3,24 +3,29 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dep2p.protocols.delivery.outcomes import RunOutcomes
-from dep2p.protocols.delivery.parcels import CURSOR_BYTES_MAX, SIGNATURE_BYTES, decoded, shared_runs
+from dep2p.protocols.delivery.outcome_codes import SUCCESS, handler_failure
+from dep2p.protocols.delivery.outcomes import RunOutcomes, decode_outcomes
+from dep2p.protocols.delivery.parcels import CURSOR_BYTES_MAX, SIGNATURE_BYTES, shared_runs
 
 
-@given(st.lists(st.tuples(st.sampled_from([b"x", b"y"]), st.integers(1, 12), st.sampled_from(["", "no"]))))
+@given(
+    st.lists(
+        st.tuples(st.sampled_from([b"x", b"y"]), st.integers(1, 12), st.sampled_from([SUCCESS, handler_failure("no")]))
+    )
+)
 def test_a_cursor_has_exactly_the_first_outcome_of_each_message(added):
     outcomes, expected = RunOutcomes(), {}
     for run, number, reason in added:
         outcomes.add(run, number, reason)
         expected.setdefault((run, number), reason)
-    read = decoded(outcomes.cursor(), RunOutcomes)
+    read = decode_outcomes(outcomes.cursor())
     assert all(read.of(run, each) == expected.get((run, each)) for run in (b"x", b"y") for each in range(14))
 
 
 def test_a_forgotten_message_is_never_taken_for_new_or_for_handled():
     outcomes = RunOutcomes(settled=100)
     for number in range(1, 5_001):
-        outcomes.add(number.to_bytes(8), number, "")
+        outcomes.add(number.to_bytes(8), number, SUCCESS)
     outcomes.trim()
     assert len(outcomes.cursor()) <= CURSOR_BYTES_MAX - SIGNATURE_BYTES
     assert outcomes.of((1).to_bytes(8), 1) is None

@@ -9,6 +9,7 @@ import itertools
 from random import Random
 from typing import Final
 
+from dep2p.protocols.delivery.outcome_codes import handler_failure
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.delivery.sender import DeliveryPolicy, Outgoing, SendWindow
 from dep2p.protocols.delivery.states import ENDS, DeliveryState
@@ -219,7 +220,7 @@ class World:
             self.handled[number] = self.handled.get(number, 0) + 1
             assert number not in self.reported_rejected, f"{number} was told as rejected, and is handled again"
             if number in self.unwanted:
-                self.receiver.reject(number, "no")
+                self.receiver.reject(number, handler_failure("no"))
             else:
                 self.receiver.finish(number)
             self._unrecorded.append(number)
@@ -235,7 +236,7 @@ class World:
         told, self._unreported = self._unreported, []
         self._unrecorded = []
         self._record = (*self.receiver.dump(), self.receiver.dump_rejected())
-        rejected = [(each, "no") for each in told if each in self.unwanted]
+        rejected = [(each, handler_failure("no")) for each in told if each in self.unwanted]
         self.reported_rejected.update(dict.fromkeys(number for number, _why in rejected))
         taken = [each for each in told if each not in self.unwanted]
         for ack in split_ack(0 if self.loss else self._received, taken, rejected):

@@ -6,17 +6,16 @@ from msgspec.structs import replace
 
 from dep2p.control.monitor import AnyRow, ReliableMessageRow
 from dep2p.protocols.capture.condition import AsideCondition
+from dep2p.protocols.delivery.outcome_codes import REJECTIONS
 
 _HIDDEN: Final = "a read-only login cannot see why"
-_REJECTED: Final = "rejected: "
-"""In the reason of a failed message, the receiver's words follow this."""
 
 
 def row_without_text(row: AnyRow) -> AnyRow:
     """Return a row without a handler's words."""
-    if not (isinstance(row, ReliableMessageRow) and _REJECTED in row.error):
+    if not (isinstance(row, ReliableMessageRow) and row.code in REJECTIONS):
         return row
-    return replace(row, error=row.error.partition(_REJECTED)[0] + _REJECTED + _HIDDEN)
+    return replace(row, error=f"rejected: {_HIDDEN}")
 
 
 def condition_without_text(name: AsideCondition) -> AsideCondition:

@@ -7,7 +7,7 @@ from dep2p.base.limits import Limits
 from dep2p.control.replies import DeliveryReceipt
 from dep2p.errors import DeliveryUnknownError
 from dep2p.node.delivery.receipts import Receipt
-from dep2p.protocols.delivery.states import AWAITS_RESTART
+from dep2p.protocols.delivery.outcome_codes import AWAITS_RESTART, OutcomeCode
 
 _ENDED_MAX: Final = 65_536
 _WAITING_MIN: Final = 16_384
@@ -16,12 +16,14 @@ _REVIEW_ITEMS: Final = 1_024
 
 def receipt_reply(receipt: Receipt) -> DeliveryReceipt:
     """Return the state of a message as the API shows it."""
+    code = receipt.code
     return DeliveryReceipt(
         id=receipt.id,
         peer=receipt.peer,
         state=str(receipt.state),
         tries=receipt.tries,
-        reason=AWAITS_RESTART if receipt.awaits_restart and not receipt.has_ended else receipt.reason,
+        reason=AWAITS_RESTART.text if code is OutcomeCode.AWAITS_RESTART else receipt.reason,
+        code=code.value,
         may_have_been_taken=receipt.may_have_been_taken,
     )
 

@@ -31,6 +31,7 @@ from dep2p.node.delivery.types import AWAITS_CAPTURE, AWAITS_SUCCESSOR, TTL_MAX_
 from dep2p.node.pubsub.logged import mark_of
 from dep2p.protocols.delivery.lanes import CLIENT_LANE, CLIENT_LANES, PASSING_LANES, TOPIC_LANES, UNCAPTURED_LANE
 from dep2p.protocols.delivery.late_readers import LateCaptures
+from dep2p.protocols.delivery.outcome_codes import MEMBER_LEFT, MessageOutcome, OutcomeCode
 from dep2p.protocols.delivery.readers.directory import MemberReaders
 from dep2p.protocols.delivery.readers.rows import ReaderKind, ReaderRow, rows_of_topic
 from dep2p.protocols.delivery.records import decode_topic_record
@@ -189,7 +190,7 @@ class CaptureReplacement:
         has_successor = lane.peer in self._directory.members and self._known.lineage(lane.peer).is_replaced
         return lane.lane in _LANES and (has_captured or has_successor)
 
-    def why_waiting(self, lane: PeerSender, message: Receipt) -> str:
+    def why_waiting(self, lane: PeerSender, message: Receipt) -> MessageOutcome:
         """Return whether a message without a receiver waits for a capture or a successor, as text for
         `OutboxItem.last_error`."""
         waiting = waiting_record(self._log, message)
@@ -289,7 +290,7 @@ class CaptureReplacement:
                 if claim is HeirClaim.GIVEN:
                     found.append(each)
                 elif removal is not None or lane.lane in CLIENT_LANES:
-                    lane.drop_read(each, removal or "the receiver has left the realm")
+                    lane.drop_read(each, MessageOutcome(OutcomeCode.MEMBER_GONE, removal) if removal else MEMBER_LEFT)
             elif self._has_other_capture(member, each.topic):
                 found.append(each)
             elif each.number < self._ended[member].handed_back_until and rows_of_topic(own_rows, each.topic):

@@ -24,11 +24,14 @@ from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.node.delivery.types import FillingRoom
 from dep2p.node.pubsub.logged import mark_of
 from dep2p.protocols.delivery.lanes import PARCEL_LANES, PRECAUTION_LANE, ReaderPool
+from dep2p.protocols.delivery.outcome_codes import MessageOutcome, OutcomeCode
 from dep2p.protocols.delivery.room import FULL_FROM, SMALL_SHARE, WARN_FROM, ReaderBacklog, in_order_of_giving_way
 from dep2p.protocols.delivery.states import PATIENCE_S
 from dep2p.types import PeerId
 
-_EVICTED: Final = "it made room in a full outbox, because its reader is absent and had the largest backlog"
+_EVICTED: Final = MessageOutcome(
+    OutcomeCode.NO_ROOM, "it made room in a full outbox, because its reader is absent and had the largest backlog"
+)
 _STEP_SHARE: Final = 1 / 64
 """After this part of a room has gone, another backlog may be the largest."""
 _RESCAN_BYTES_PER_S: Final = 1 << 20

@@ -17,12 +17,15 @@ from dep2p.node.delivery.receipts import Receipt
 from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.node.pubsub.logged import mark_of
 from dep2p.protocols.delivery.lanes import is_of_subscribers
+from dep2p.protocols.delivery.outcome_codes import MessageOutcome, OutcomeCode
 from dep2p.protocols.delivery.readers.directory import MemberReaders
 from dep2p.protocols.delivery.records import decode_topic_record
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.types import PeerId
 
-_LEFT_TO_REPAIR: Final = "it is absent, and will fetch the message from another capturing member"
+_LEFT_TO_REPAIR: Final = MessageOutcome(
+    OutcomeCode.LEFT_TO_REPAIR, "it is absent, and will fetch the message from another capturing member"
+)
 
 
 class SpareCopies:

@@ -10,6 +10,7 @@ from dep2p.node.delivery.accepting.copies import CopyRole, MessageCopy
 from dep2p.node.delivery.accepting.parts import PublisherParts
 from dep2p.node.delivery.receipts import Receipt
 from dep2p.protocols.delivery.lanes import UNASKED_LANE
+from dep2p.protocols.delivery.outcome_codes import MessageOutcome, OutcomeCode
 
 
 def publisher_receipts(
@@ -63,6 +64,8 @@ def _of_message(
     if unaddressed is not None and unaddressed.lane == UNASKED_LANE and (needs_all or not receipts):
         made = moving.make(unaddressed, needs_all=needs_all, has_other_readers=bool(receipts))
         if audience.sharing and not (receipts or made.has_ended):
-            made.reason = "only absent members subscribe to its topic, and they may still get it"
+            made.outcome = MessageOutcome(
+                OutcomeCode.PENDING, "only absent members subscribe to its topic, and they may still get it"
+            )
         receipts.append(made)
     return receipts

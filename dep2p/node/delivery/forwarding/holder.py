@@ -22,6 +22,7 @@ from dep2p.node.realm.interface import MemberEvent
 from dep2p.node.realm.links.pull_link import LinkCalls, SessionLink
 from dep2p.node.realm.membership import Membership
 from dep2p.protocols.delivery.lanes import CLIENT_LANE, JOB_LANES, PARCEL_LANES, lane_key
+from dep2p.protocols.delivery.outcome_codes import MessageOutcome, OutcomeCode
 from dep2p.protocols.delivery.parcels import (
     SIGNATURE_BYTES,
     LaneReport,
@@ -255,7 +256,7 @@ class ParcelKeeper:
         for lane in self._log.lanes_of(reader):
             if lane.lane in PARCEL_LANES:
                 await self._context.journal.flush()
-                lane.drop_all("an earlier parcel has failed")
+                lane.drop_all(MessageOutcome(OutcomeCode.NO_ROOM, "an earlier parcel has failed"))
         for author, links in list(self._links.items()):
             for each in links if self._has_parcels(reader, author) else ():
                 each.link.end(StreamClosedError("the holder has given up parcels"))  # so the author asks what is held

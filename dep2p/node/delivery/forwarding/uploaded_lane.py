@@ -13,8 +13,9 @@ from dep2p.node.delivery.receipts import Receipt
 from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.node.realm.links.pull_link import SessionLink
 from dep2p.protocols.delivery.lanes import LANE_SPAN
-from dep2p.protocols.delivery.outcomes import RunOutcomes
-from dep2p.protocols.delivery.parcels import SIGNATURE_BYTES, cursor_text, decoded
+from dep2p.protocols.delivery.outcome_codes import SUCCESS, MessageOutcome
+from dep2p.protocols.delivery.outcomes import RunOutcomes, decode_outcomes
+from dep2p.protocols.delivery.parcels import SIGNATURE_BYTES, cursor_text
 from dep2p.protocols.delivery.records import decode_topic_record
 
 
@@ -59,25 +60,26 @@ class UploadedLane:
         signature, cursor = signed[:SIGNATURE_BYTES], signed[SIGNATURE_BYTES:]
         if not verify(lane.peer, cursor_text(context.realm_id, context.gate.rights.own, lane.lane, cursor), signature):
             raise ProtocolError("a cursor does not have its reader's signature")
-        self._outcomes = decoded(cursor, RunOutcomes)
+        self._outcomes = decode_outcomes(cursor)
         self.confirm()
         for each in log.lost.all() if context.gaps.has(lane.peer) else ():
             if (each.peer, each.number // LANE_SPAN) == (lane.peer, lane.lane):
-                if self._outcomes.of(run_of(each.head, each.body), each.number % LANE_SPAN) == "":
+                if self._outcomes.of(run_of(each.head, each.body), each.number % LANE_SPAN) == SUCCESS:
                     log.losses.acknowledged_late(each)  # it arrived in time, while this author slept
 
     def confirm(self) -> None:
         """Acknowledge or reject the messages in memory according to the reader's last cursor."""
-        outcomes, lane, handled, rejected = self._outcomes, self.lane, list[Receipt](), list[tuple[int, str]]()
+        outcomes, lane, handled = self._outcomes, self.lane, list[Receipt]()
+        rejected: list[tuple[int, MessageOutcome]] = []
         highest = max((spans[-1].high for spans in outcomes.spans.values() if spans), default=0)
         for each in takewhile(lambda each: each.number <= highest, lane.core.unsettled.values()):
-            if reason := outcomes.of(run_of(each.head, each.body), each.number):
-                rejected.append((each.number, reason))
-            elif reason is not None:
+            if (outcome := outcomes.of(run_of(each.head, each.body), each.number)) == SUCCESS:
                 handled.append(each)
+            elif outcome is not None:
+                rejected.append((each.number, outcome))
         if handled or rejected:
             self.progress_s, lane.receiver.is_forwarded = trio.current_time(), True
             for number, reason in rejected:
-                lane.core.drop(number, f"rejected: {reason}", is_refused=True)
+                lane.core.drop(number, reason.at_sender(), is_refused=True)
             lane.finish(handled)
             self.sleeper.wake()

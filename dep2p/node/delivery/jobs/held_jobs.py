@@ -25,12 +25,15 @@ from dep2p.node.delivery.receipts import Receipt
 from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.protocols.delivery.job_rules import SITE_GONE_S
 from dep2p.protocols.delivery.lanes import HELD_JOB_LANES
+from dep2p.protocols.delivery.outcome_codes import OutcomeCode
 from dep2p.protocols.delivery.readers.rows import is_share_key
-from dep2p.protocols.delivery.records import PASSED_ON, TopicRecord, decode_topic_record
+from dep2p.protocols.delivery.records import TopicRecord, decode_topic_record
 from dep2p.types import PeerId
 
 _TTL_S: Final = 1.5 * SITE_GONE_S
 """The time to live of a job's spare copy. It outlasts the wait for a missing site, so that a loss is reported."""
+
+_TAKEN_OVER: Final = OutcomeCode.TAKEN_OVER, OutcomeCode.PASSED_ON
 
 
 class HeldJobs:
@@ -102,9 +105,7 @@ class HeldJobs:
                 await each.stored()
                 await each.receipts[0].until_ended()
         finally:
-            self._log.outcomes.release(
-                lane, [each.original for each in offers if each.receipts[0].reason.endswith(PASSED_ON)]
-            )
+            self._log.outcomes.release(lane, [each.original for each in offers if each.receipts[0].code in _TAKEN_OVER])
             for each in offers:
                 self._log.outcomes.release(each.lanes()[0], list(each.receipts))
 

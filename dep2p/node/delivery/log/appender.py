@@ -28,12 +28,16 @@ from dep2p.node.delivery.sending.disk_tail import PAGE_ITEMS
 from dep2p.node.delivery.sending.rows import stored_ttl
 from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.protocols.delivery.lanes import PRECAUTION_LANE, UNASKED_LANE
+from dep2p.protocols.delivery.outcome_codes import MessageOutcome, OutcomeCode
 from dep2p.protocols.delivery.states import PATIENCE_S, DeliveryState
 from dep2p.protocols.delivery.wire import NUMBER_MAX
 from dep2p.storage.delivery_store import OutboxRow
 
 _ABSENCE_CHECK_S: Final = 10.0
-_GIVEN_UP: Final = "it was not kept, because the receiver is absent or slow, and has used up its share of the outbox"
+_GIVEN_UP: Final = MessageOutcome(
+    OutcomeCode.NO_ROOM,
+    "it was not kept, because the receiver is absent or slow, and has used up its share of the outbox",
+)
 
 
 class LogAppender:
@@ -252,7 +256,7 @@ class LogAppender:
         if lane.lane == PRECAUTION_LANE:  # it was only a spare copy
             if lane.owner == self._context.gate.rights.own:
                 self._topics().unaddressed.note_missing()
-            receipt.state, receipt.reason = DeliveryState.FAILED, _GIVEN_UP
+            receipt.state, receipt.outcome = DeliveryState.FAILED, _GIVEN_UP
         elif entry.is_expendable:
             self._counts["messages_dropped_lagging"] += 1
         else:
@@ -260,7 +264,7 @@ class LogAppender:
             # It is never sent, but its receipt and a replay need a number.
             receipt.number, receipt.lane = lane.core.reserve(), lane.lane
             lane.core.release(receipt.number)
-            receipt.state, receipt.reason = DeliveryState.FAILED, _GIVEN_UP
+            receipt.state, receipt.outcome = DeliveryState.FAILED, _GIVEN_UP
             self._outcomes.created(receipt)
             self._counts["messages_gave_way" if receipt.flags & FOR_SLEEPER else "messages_given_up_absent"] += 1
             self._outcomes.changed(lane, receipt)

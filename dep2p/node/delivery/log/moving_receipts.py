@@ -9,7 +9,7 @@ from functools import partial
 from weakref import WeakSet, WeakValueDictionary
 
 from dep2p.node.delivery.receipts import MessageCopies, Receipt
-from dep2p.protocols.delivery.records import PASSED_ON
+from dep2p.protocols.delivery.outcome_codes import MessageOutcome, OutcomeCode
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.types import PeerId
 
@@ -20,7 +20,7 @@ class MovingReceipt(Receipt, eq=False, kw_only=True):
 
     needs_all: bool
     parts: Sequence[Receipt] = ()
-    outcome: DeliveryState
+    final_state: DeliveryState
     """The final state to report once no part is pending."""
 
     def follow(self, part: Receipt) -> None:
@@ -42,10 +42,11 @@ class MovingReceipt(Receipt, eq=False, kw_only=True):
     def _review(self, part: Receipt) -> None:
         if not part.has_ended or part not in self.parts:
             return
-        self.outcome = part.state
+        self.final_state = part.state
         self.tries: int = part.tries
         self.was_refused: bool = part.was_refused
-        self.reason: str = f"{part.peer}: {part.reason}" if part.reason and part.peer != self.peer else part.reason
+        text = f"{part.peer}: {part.reason}" if part.reason and part.peer != self.peer else part.reason
+        self.outcome: MessageOutcome = MessageOutcome(part.outcome.code, text)
         is_success = part.state is DeliveryState.ACKNOWLEDGED
         if is_success != self.needs_all:  # the first failure decides "all", and the first success "any"
             self._end()
@@ -54,10 +55,10 @@ class MovingReceipt(Receipt, eq=False, kw_only=True):
 
     def _end(self) -> None:
         if not self.has_ended:
-            self.state: DeliveryState = self.outcome
+            self.state: DeliveryState = self.final_state
             self.parts = ()
-            if self.state is DeliveryState.FAILED and not self.reason:
-                self.reason = "no member subscribes to its topic"
+            if self.state is DeliveryState.FAILED and self.code is OutcomeCode.PENDING:
+                self.outcome = MessageOutcome(OutcomeCode.NO_READER, self.reason or "no member subscribes to its topic")
             self.ended()
 
 
@@ -77,8 +78,9 @@ class CrowdReceipt(MovingReceipt, eq=False, kw_only=True):
                 self.let_go(self.shared)
 
     def _review(self, part: Receipt) -> None:
-        if part is self.shared and part.reason == PASSED_ON:
-            part.reason = "some of its offline subscribers have left, or their messages had to make room"
+        if part is self.shared and part.code is OutcomeCode.PASSED_ON:
+            text = "some of its offline subscribers have left, or their messages had to make room"
+            part.outcome = MessageOutcome(OutcomeCode.NO_READER, text)
         super()._review(part)
 
 
@@ -108,7 +110,7 @@ class MovingReceipts:
             topic=part.topic,
             lane=part.lane,
             needs_all=needs_all,
-            outcome=DeliveryState.ACKNOWLEDGED if has_other_readers else DeliveryState.FAILED,
+            final_state=DeliveryState.ACKNOWLEDGED if has_other_readers else DeliveryState.FAILED,
         )
         made.follow(part)
         return made
@@ -127,7 +129,7 @@ class MovingReceipts:
             topic=shared.topic,
             lane=shared.lane,
             needs_all=needs_all,
-            outcome=DeliveryState.FAILED,
+            final_state=DeliveryState.FAILED,
             awaited=awaited,
             shared=shared,
             given_to=set(),
@@ -213,7 +215,7 @@ def _end_with(receipt: Receipt, copies: list[Receipt]) -> None:
     deciding = failed[0] if failed else copies[-1]
     _take_place(receipt, deciding)
     receipt.state = deciding.state
-    receipt.reason = deciding.reason
+    receipt.outcome = deciding.outcome
     receipt.was_refused = deciding.was_refused
     receipt.tries = max(receipt.tries, deciding.tries)
     receipt.ended()

@@ -40,11 +40,12 @@ from dep2p.protocols.delivery.lanes import (
     owner_named,
 )
 from dep2p.protocols.delivery.lost import LostMessage
-from dep2p.protocols.delivery.records import NOT_CAPTURED, PASSED_ON
+from dep2p.protocols.delivery.outcome_codes import NO_OUTCOME, MessageOutcome, OutcomeCode
 from dep2p.protocols.delivery.states import ENDS, DeliveryState
 lazy from dep2p.node.delivery.trace_events import trace_hold, trace_pooled
 
-DROPPED: Final = "dropped by request"
+DROPPED: Final = MessageOutcome(OutcomeCode.DROPPED, "dropped by request")
+_PASSED_ON: Final = MessageOutcome(OutcomeCode.PASSED_ON, "another member has taken it over")
 _MISSED_BY_SLEEPER: Final = "messages_left_to_gap"
 _COUNTED: Final = {state: f"messages_{state}" for state in ENDS}
 
@@ -109,7 +110,7 @@ class LogOutcomes:
                 self._topics().parcels().on_failure(lane.peer)
             if self._is_durable:
                 lane.core.leave(receipt.number)  # until `lane.removed`, after the commit
-            if receipt.reason == f"rejected: {NOT_CAPTURED}" and not receipt.head and lane.lane not in UNAWAITED_LANES:
+            if receipt.code is OutcomeCode.NO_CAPTURE and not receipt.head and lane.lane not in UNAWAITED_LANES:
                 self._pass_to_other_capture(lane, receipt)
                 return
             self._remove_failed(lane, receipt, is_passed_on=False)
@@ -123,14 +124,14 @@ class LogOutcomes:
         The failure goes on with a copy of the receipt, so that the publisher's own can stay pending.
         """
         failed, captures = structs.replace(receipt, waiting=None), self._topics().capture_replacement
-        receipt.state, receipt.reason = DeliveryState.DELIVERED, ""
+        receipt.state, receipt.outcome = DeliveryState.DELIVERED, NO_OUTCOME
         self._moving_receipts.expect_copies(receipt)
         self.notify_watchers(failed, failed.state)
 
         def remove(is_passed_on: bool) -> None:
             self._remove_failed(lane, failed, is_passed_on=is_passed_on)
             if not (is_passed_on and self._moving_receipts.follow_heirs(receipt, [lane.peer, *captures.heirs(failed)])):
-                receipt.state, receipt.reason = failed.state, failed.reason
+                receipt.state, receipt.outcome = failed.state, failed.outcome
                 receipt.ended()
 
         captures.take_refused(lane, failed, remove)
@@ -141,7 +142,7 @@ class LogOutcomes:
         harmless = "messages_passed_on" if is_passed_on else _harmless_end(receipt)
         self._counts[harmless or _COUNTED[receipt.state]] += 1
         lost: LostMessage | None = None
-        if receipt.reason == DROPPED:
+        if receipt.code is OutcomeCode.DROPPED:
             pass  # the operator has asked for it
         elif harmless == _MISSED_BY_SLEEPER:
             self._context.gaps.add(receipt.peer, self._context.gaps.key_of(receipt))
@@ -165,7 +166,7 @@ class LogOutcomes:
             if lane.lane == UNASKED_LANE:  # all its readers are known now, and have copies of their own
                 each.state = DeliveryState.ACKNOWLEDGED
             else:
-                each.state, each.reason = DeliveryState.FAILED, PASSED_ON
+                each.state, each.outcome = DeliveryState.FAILED, _PASSED_ON
             each.ended()
             self.notify_watchers(each, each.state)
         if taken and lane.lane not in UNLISTED_LANES:
@@ -179,7 +180,7 @@ class LogOutcomes:
             return False
         return lane.lane in ALL_JOB_LANES or self._topics().capture_replacement.keeps(lane)
 
-    def fail_all(self, lane: PeerSender, reason: str) -> None:
+    def fail_all(self, lane: PeerSender, reason: MessageOutcome) -> None:
         """Fail all messages of a lane whose member has left, unless another capture or worker may take them.
 
         Messages that are only on disk are counted as lost, but are not kept for a replay.

@@ -13,11 +13,14 @@ from dep2p.base.limits import Limits
 from dep2p.node.delivery.base.journal import Journal
 from dep2p.node.delivery.losses.gaps import DropReports
 from dep2p.protocols.delivery.lost import LostMessage, LostMessages
+from dep2p.protocols.delivery.outcome_codes import MessageOutcome, OutcomeCode
 from dep2p.protocols.delivery.sender import TOO_OLD
 from dep2p.storage.delivery_store import shelf_of
 from dep2p.types import RealmId
 
-EXPIRED_WHILE_OFF: Final = f"{TOO_OLD}, which by this machine's clock ended while the node was off"
+EXPIRED_WHILE_OFF: Final = MessageOutcome(
+    OutcomeCode.EXPIRED_WHILE_OFF, f"{TOO_OLD.text}, which by this machine's clock ended while the node was off"
+)
 _DISK_SHARE: Final = 1 / 16
 """The share of the outbox's room that lost messages may use. Otherwise a message that gives way would free nothing."""
 
@@ -62,7 +65,7 @@ class LostList:
     def _push_out(self, messages: list[LostMessage]) -> None:
         self._journal.forget_lost(self._realm_id, messages)
         for each in messages:
-            if each.reason == EXPIRED_WHILE_OFF:
+            if each.code is OutcomeCode.EXPIRED_WHILE_OFF:
                 self._journal.keep_lost(self._shelf, each)
                 self._shelved[each.peer] += 1
             else:
@@ -93,7 +96,7 @@ class LostList:
         for each in messages:
             if self._latest.take(each.id) is not None:
                 self._journal.forget_lost(self._realm_id, [each])
-            elif each.reason == EXPIRED_WHILE_OFF:
+            elif each.code is OutcomeCode.EXPIRED_WHILE_OFF:
                 self._journal.forget_lost(self._shelf, [each])
                 self._shelved -= Counter([each.peer])
 

@@ -18,6 +18,7 @@ from dep2p.node.delivery.receiving.parcel_check import CheckedParcel
 from dep2p.node.delivery.receiving.parcels import ForwardedMessages, OpenedParcel
 from dep2p.protocols.delivery.lanes import PARCEL_LANES, is_of_subscribers, lane_key
 from dep2p.protocols.delivery.mesh import ParcelLine, PassedParcel, ReturnedCursor
+from dep2p.protocols.delivery.outcome_codes import MessageOutcome
 from dep2p.protocols.delivery.parcels import LaneReport, ParcelAddress
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.types import PeerId, peer_id_bytes
@@ -56,7 +57,7 @@ class _MeshSource:
         self._own = peer_id_bytes(context.gate.rights.own)
         self._send = send
 
-    def answer(self, arrival: Arrival, verdict: TopicAnswer, reason: str = "") -> None:
+    def answer(self, arrival: Arrival, verdict: TopicAnswer, reason: MessageOutcome | None = None) -> None:
         if verdict in ("absent", "unsubscribed"):
             self.restart("a message has no reader now")
         elif verdict != "here":

@@ -22,7 +22,7 @@ from dep2p.node.delivery.programs.filters import ProgramFilters
 from dep2p.node.delivery.programs.message_states import ProgramState
 from dep2p.node.delivery.programs.seats import ProgramSeats
 from dep2p.node.pubsub.service import PubSub
-from dep2p.protocols.delivery.states import SERVICE_ENDED
+from dep2p.protocols.delivery.outcome_codes import SERVICE_ENDED, MessageOutcome
 
 
 class ProgramEndings:
@@ -48,12 +48,12 @@ class ProgramEndings:
         self._reject(arrival, reason or SERVICE_ENDED)
         return True
 
-    def _count_and_explain(self, arrival: Arrival) -> str | None:
+    def _count_and_explain(self, arrival: Arrival) -> MessageOutcome | None:
         """Count a message for an ended service if it was one's, and return why it ends; None if nobody has read here.
 
         Its author lists a service's backlog for replay, so that must not pass for what a script has left.
         """
-        scripts_reason = self._scripts.reason(arrival) or None
+        scripts_reason = self._scripts.reason(arrival)
         if scripts_reason is not None and _age_s(arrival) <= DEPLOY_S:
             return scripts_reason
         was_for_service = self._seats.count_as_missed(arrival.message.topic)
@@ -70,7 +70,7 @@ class ProgramEndings:
             return False
         return not self._seats.awaits(topic, _age_s(arrival))
 
-    def _reject(self, arrival: Arrival, reason: str) -> None:
+    def _reject(self, arrival: Arrival, reason: MessageOutcome) -> None:
         self._states.stop_awaiting(arrival.message.id)
         self._seats.table.close_message(arrival.message.id)
         self._scripts.forget([arrival.message.id])

@@ -24,6 +24,10 @@ from dep2p.node.delivery.arrival import Arrival, TopicAnswer
 from dep2p.node.delivery.context import DeliveryContext
 from dep2p.node.delivery.programs.seat_store import SeatedMessage
 from dep2p.node.pubsub.service import PubSub
+from dep2p.protocols.delivery.outcome_codes import (
+    SUCCESS,
+    MessageOutcome,
+)
 from dep2p.protocols.delivery.seats.table import SeatTable
 
 _REMEMBERED_MAX: Final = 16_384
@@ -47,7 +51,7 @@ class ProgramVerdict(NamedTuple):
     """What a sender is told of a message, with the reason of a rejection."""
 
     kind: TopicAnswer
-    reason: str = ""
+    reason: MessageOutcome | None = None
 
     def answer(self, arrival: Arrival) -> None:
         """Report this verdict to the message's sender, or a rejection if another local reader refused the message.
@@ -125,7 +129,7 @@ class MessageStates:
         """Return the verdict of a `DECIDED` message, and None for any other."""
         seated = self._table.open_messages.get(message_id)
         if seated is not None and seated.outcome is not None:  # perhaps from an earlier run
-            return ProgramVerdict("rejected", seated.outcome) if seated.outcome else HANDLED
+            return HANDLED if seated.outcome == SUCCESS else ProgramVerdict("rejected", seated.outcome)
         return self._verdicts.of(message_id)
 
     @property
@@ -226,12 +230,11 @@ class MessageStates:
             self._awaited or self._table.open_messages or self._workers
         ):  # as with plain publishes, which are frequent
             return
-        outcome = "" if verdict.kind == "handled" else verdict.reason or "the handler failed"
         for message_id in message_ids:
             self._workers.pop(message_id, None)
             self.origins.pop(message_id, None)
             arrivals = self._awaited.pop(message_id, ())
-            self._table.settle(message_id, outcome, is_reported=bool(arrivals))
+            self._table.settle(message_id, verdict.reason or SUCCESS, is_reported=bool(arrivals))
             for arrival in arrivals:
                 verdict.answer(arrival)
 

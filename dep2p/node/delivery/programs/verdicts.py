@@ -21,8 +21,11 @@ from dep2p.node.delivery.programs.ended_scripts import EndedScripts
 from dep2p.node.delivery.programs.message_states import HANDLED, MessageStates, ProgramVerdict
 from dep2p.node.delivery.programs.seat_store import SeatStore
 from dep2p.node.pubsub.logged import LoggedTopics
+from dep2p.protocols.delivery.outcome_codes import SUCCESS, MessageOutcome, OutcomeCode, handler_failure
 
-_OVERFLOWED: Final = "plain publishes pushed it out of the subscription's full buffer"
+_OVERFLOWED: Final = MessageOutcome(
+    OutcomeCode.READER_FULL, "plain publishes pushed it out of the subscription's full buffer"
+)
 
 
 class ProgramVerdicts:
@@ -55,6 +58,10 @@ class ProgramVerdicts:
 
     def failed(self, message_id: bytes, reason: str) -> None:
         """Reject a message whose handler has failed."""
+        self.reject(message_id, handler_failure(reason))
+
+    def reject(self, message_id: bytes, reason: MessageOutcome) -> None:
+        """Reject a message that a program has got."""
         # Ask first, because `_decide` answers the copies that wait for a verdict, and forgets them.
         will_be_reported = bool(self.states.awaiting(message_id))
         self._decide((message_id,), ProgramVerdict("rejected", reason))
@@ -64,12 +71,12 @@ class ProgramVerdicts:
     def overflowed(self, message_id: bytes) -> None:
         """Reject a message that a seat's full buffer has dropped, unless another program has or finished it."""
         if self._store.table.is_unsettled(message_id) and not self.states.is_held(message_id):
-            self.failed(message_id, _OVERFLOWED)
+            self.reject(message_id, _OVERFLOWED)
 
     def dropped_by_worker(self, message_id: bytes) -> None:
         """Reject a message that a worker's full buffer has dropped, unless another program has it."""
         if self.states.take_from_worker(message_id) and not self.states.is_held(message_id):
-            self.failed(message_id, _OVERFLOWED)
+            self.reject(message_id, _OVERFLOWED)
 
     def _decide(self, message_ids: Sequence[bytes], verdict: ProgramVerdict) -> None:
         self._scripts.forget(message_ids)  # or they would be rejected later, as what a script has left unread
@@ -84,7 +91,7 @@ class ProgramVerdicts:
         verdict = self.states.verdict_of(message_id)
         assert verdict is not None
         verdict.answer(arrival)
-        self._store.table.settle(message_id, verdict.reason, is_reported=True)
+        self._store.table.settle(message_id, verdict.reason or SUCCESS, is_reported=True)
         self._store.save()
         if verdict.kind == "rejected":
             self._allow_replay(message_id)

@@ -8,6 +8,7 @@ from dep2p.node.delivery.context import DeliveryContext
 from dep2p.node.delivery.programs.local_programs import LocalPrograms
 from dep2p.node.delivery.receiving.broker_intake import BrokerIntake
 from dep2p.node.pubsub.service import PubSub
+from dep2p.protocols.delivery.outcome_codes import MessageOutcome, OutcomeCode
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.rights.seal_mark import is_sealed
 from dep2p.types import PeerId
@@ -64,14 +65,14 @@ class ArrivalChecks:
                 admitted.append(each)
         return admitted
 
-    def _objection(self, arrival: Arrival) -> str:
-        """Return why a message's author, topic or size is not allowed, or an empty string."""
+    def _objection(self, arrival: Arrival) -> MessageOutcome | None:
+        """Return why a message's author, topic or size is not allowed; None if all are."""
         message = arrival.message
         if arrival.is_for_programs:  # it has passed when it first came
-            return ""
+            return None
         if denial := self._rights.denial(arrival.author, RightKind.PUBLISH, message.topic):
             self._context.counts["messages_denied"] += 1
-            return str(denial)
+            return MessageOutcome(OutcomeCode.DENIED, str(denial))
         size_bytes = len(message.data) + message.headers.size_bytes
         try:
             self._pubsub.logged.check(message.topic, size_bytes)
@@ -80,10 +81,10 @@ class ArrivalChecks:
                 arrival.author, self._rights.own, self._pubsub.params.message_bytes_max
             )
             guard.may_skip(size_bytes)  # only to report it: its frame was within the cap
-            return guard.refusal("a message", size_bytes)
+            return MessageOutcome(OutcomeCode.TOO_LARGE, guard.refusal("a message", size_bytes))
         except ValueError as error:
-            return str(error)
-        return ""
+            return MessageOutcome(OutcomeCode.INVALID, str(error))
+        return None
 
     def needs_content(self, arrival: Arrival) -> bool:
         """Whether a program or the MQTT broker needs the decrypted content. A capture does not."""
@@ -91,8 +92,8 @@ class ArrivalChecks:
         has_program = self._pubsub.joined.has_subscription(topic) or self._programs.seats.has_seat(topic)
         return arrival.is_shared_job or has_program or self._broker.is_expected(topic)
 
-    async def _open(self, arrival: Arrival, *, is_judged: bool) -> str:
-        """Decrypt a message if needed, and run its validators. Returns why it is rejected, or an empty string."""
+    async def _open(self, arrival: Arrival, *, is_judged: bool) -> MessageOutcome | None:
+        """Decrypt a message if needed, and run its validators. Returns why it is rejected, if it is."""
         message, payload = arrival.message, arrival.message.data
         try:
             if is_sealed(payload):
@@ -102,8 +103,8 @@ class ArrivalChecks:
             if is_judged:
                 await self._programs.seats.checks.validate(message, arrival.author, payload)
         except PublishRefusedError:
-            return "a validator of the topic refused it"
+            return MessageOutcome(OutcomeCode.INVALID, "a validator of the topic refused it")
         except SealedContentError as error:
-            arrival.refusal, arrival.is_unreadable = str(error), True
+            arrival.refusal, arrival.is_unreadable = MessageOutcome(OutcomeCode.UNREADABLE, str(error)), True
         # A capture may keep what this node cannot read, but not without the consent of the topic's validators.
-        return arrival.refusal if is_judged else ""
+        return arrival.refusal if is_judged else None

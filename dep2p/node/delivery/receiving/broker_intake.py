@@ -19,6 +19,7 @@ from dep2p.base.topic_patterns import matches
 from dep2p.node.delivery.arrival import Arrival
 from dep2p.node.delivery.base.journal import STORE_RETRY_S
 from dep2p.node.delivery.context import DeliveryContext
+from dep2p.protocols.delivery.outcome_codes import MessageOutcome, OutcomeCode
 
 _NOTE: Final = "broker"
 
@@ -103,7 +104,11 @@ class BrokerIntake:
                     return
             elif trio.current_time() >= self._due_s:
                 for each in jobs:
-                    source.answer(each, "rejected", "the member no longer has an MQTT listener")
+                    source.answer(
+                        each,
+                        "rejected",
+                        MessageOutcome(OutcomeCode.READER_GONE, "the member no longer has an MQTT listener"),
+                    )
                 return
             await trio.sleep(STORE_RETRY_S)
 

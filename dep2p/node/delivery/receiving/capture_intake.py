@@ -10,6 +10,7 @@ from msgspec import structs
 from dep2p.base.topic_patterns import matches
 from dep2p.errors import (
     Dep2pError,
+    MessageTooLargeError,
     NotOwnerError,
     ProtocolError,
     QueueFullError,
@@ -24,7 +25,8 @@ from dep2p.node.history.capture.chain_links import is_brought_to
 from dep2p.node.history.capture.service import Captures
 from dep2p.node.pubsub.logged import mark_of
 from dep2p.node.pubsub.service import PubSub
-from dep2p.protocols.delivery.records import NOT_CAPTURED, CopyPurpose
+from dep2p.protocols.delivery.outcome_codes import MessageOutcome, OutcomeCode
+from dep2p.protocols.delivery.records import CopyPurpose
 from dep2p.types import PeerId
 
 
@@ -51,7 +53,7 @@ class CaptureIntake:
                     continue
                 if any(matches(one.pattern, topic) for one in self._captures.own_captures()):
                     return False  # its queue is there, and has yet to start
-                each.refusal = NOT_CAPTURED
+                each.refusal = MessageOutcome(OutcomeCode.NO_CAPTURE, "no queue there captures the topic now")
             elif each.record is not None and self.precedes_backfill(each):
                 each.record = structs.replace(each.record, purpose=CopyPurpose.NO_CAPTURES)
             else:
@@ -63,7 +65,8 @@ class CaptureIntake:
             if (error := errors.get(each.message.id)) is None:
                 each.is_kept = True
             else:
-                each.refusal = f"it was not captured: {error}"
+                code = OutcomeCode.TOO_LARGE if isinstance(error, MessageTooLargeError) else OutcomeCode.CAPTURE_FAILED
+                each.refusal = MessageOutcome(code, f"it was not captured: {error}")
                 self._pubsub.router_trace.not_captured("a capturing queue", [each.message])
         return True
 
@@ -120,7 +123,9 @@ class CaptureIntake:
         message = arrival.message
         arrival.is_kept = await self._captures.has_stored(message.topic, message.id)
         if not (arrival.is_kept or arrival.is_only_confirmation_request):
-            arrival.refusal = "the capturing queue missed it, and its author did not know of that queue"
+            arrival.refusal = MessageOutcome(
+                OutcomeCode.CAPTURE_FAILED, "the capturing queue missed it, and its author did not know of that queue"
+            )
 
 
 def _is_temporary(error: Dep2pError, arrival: Arrival) -> bool:

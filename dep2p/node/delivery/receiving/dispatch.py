@@ -24,6 +24,7 @@ from dep2p.node.delivery.types import TTL_MAX_S
 from dep2p.node.history.capture.service import Captures
 from dep2p.node.pubsub.service import PubSub
 from dep2p.protocols.delivery.lanes import PROGRAM_LANES
+from dep2p.protocols.delivery.outcome_codes import SUCCESS, MessageOutcome, OutcomeCode
 from dep2p.protocols.delivery.records import CopyPurpose, GapSubject
 from dep2p.protocols.delivery.settlement import MessageFacts, ReceiverStep, TopicFacts, next_step
 
@@ -39,7 +40,7 @@ class ProgramDispatch:
         programs: LocalPrograms,
         jobs: JobIntake,
         broker: BrokerIntake,
-        outcome_of: Callable[[str, bytes, int], str | None],
+        outcome_of: Callable[[str, bytes, int], MessageOutcome | None],
     ) -> None:
         self._log = log
         self._context = log.context
@@ -111,8 +112,8 @@ class ProgramDispatch:
             can_store=self._context.journal.is_durable or self._broker.reader is not None,
         )
 
-    def outcome_of(self, arrival: Arrival) -> str | None:
-        """Return the result of a duplicate that came by another route: empty for success, and None without one."""
+    def outcome_of(self, arrival: Arrival) -> MessageOutcome | None:
+        """Return the result of a duplicate that came by another route; None without one."""
         return None if arrival.place is None else self._outcome_at(*arrival.place)
 
     def _answer(self, arrival: Arrival, step: ReceiverStep) -> None:
@@ -126,8 +127,8 @@ class ProgramDispatch:
             case ReceiverStep.REJECT_FOR_DEPARTURE:
                 answer(arrival, "rejected", arrival.departure)
             case ReceiverStep.REPEAT_OUTCOME:
-                reason = arrival.refusal or self.outcome_of(arrival) or ""
-                answer(arrival, "rejected" if reason else "handled", reason)
+                outcome = arrival.refusal or self.outcome_of(arrival) or SUCCESS
+                answer(arrival, "handled" if outcome == SUCCESS else "rejected", outcome)
             case ReceiverStep.ASK_AGAIN:
                 answer(arrival, "absent")
             case ReceiverStep.WAIT_FOR_PROGRAM:
@@ -168,7 +169,9 @@ class ProgramDispatch:
         except StreamClosedError:  # this node stops: its next run gets the rest
             pass
         except MessageTooLargeError as error:
-            (each := arrivals[len(appended)]).source.answer(each, "rejected", str(error))
+            (each := arrivals[len(appended)]).source.answer(
+                each, "rejected", MessageOutcome(OutcomeCode.TOO_LARGE, str(error))
+            )
             del arrivals[len(appended)]
         failed: list[Arrival] = []
         for each, entry in appended:

@@ -13,6 +13,7 @@ from dep2p.base.limits import delivery_age_s
 from dep2p.node.delivery.context import DeliveryContext
 from dep2p.node.delivery.receipts import Receipt
 from dep2p.node.delivery.sending.rows import stored_receipts
+from dep2p.protocols.delivery.outcome_codes import MessageOutcome, OutcomeCode
 from dep2p.protocols.delivery.sender import NONE_PAGED, SETTLED_STEP, TOO_OLD, SendWindow
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.protocols.delivery.wire import WINDOW_MAX
@@ -138,7 +139,7 @@ class DiskTail:
             self._gone.discard(each.number)
         self._took(len(page), sum(each.size_bytes for each in page))
         if core.paged_from > self._last and not self.unfilled:
-            self._end_all("the outbox was damaged: see `dep2p losses`")
+            self._end_all(MessageOutcome(OutcomeCode.DAMAGED, "the outbox was damaged: see `dep2p losses`"))
         return page
 
     async def peek(self, first: int, items_max: int, bytes_max: int) -> list[Receipt]:
@@ -172,10 +173,10 @@ class DiskTail:
         self._took(1, receipt.size_bytes)
         return True
 
-    def end(self, receipt: Receipt, state: DeliveryState, reason: str) -> None:
+    def end(self, receipt: Receipt, state: DeliveryState, reason: MessageOutcome) -> None:
         """Give a message that is only on disk the final ``state``, exclude it from reads, and call ``on_ended``."""
         if self.take_out(receipt) or self.held.pop(receipt.number, None) is not None:
-            receipt.state, receipt.reason = state, reason
+            receipt.state, receipt.outcome = state, reason
             self._on_ended(receipt)
 
     def expire(self, now: float) -> None:
@@ -184,7 +185,7 @@ class DiskTail:
             self.end(receipt, DeliveryState.EXPIRED, TOO_OLD)
         self.expiry_s = max(now + _REVIEW_S, min(map(self._expiry_of, self.held.values()), default=math.inf))
 
-    def clear(self, reason: str) -> int:
+    def clear(self, reason: MessageOutcome) -> int:
         """Remove all messages without reading them, and return how many they were."""
         context, core, first, items = self._context, self._core, self._core.paged_from, self.items - len(self.unfilled)
         if self.items:
@@ -195,7 +196,7 @@ class DiskTail:
             self._end_all(reason)
         return items
 
-    def _end_all(self, reason: str) -> None:
+    def _end_all(self, reason: MessageOutcome) -> None:
         for receipt in list(self.held.values()):
             self.end(receipt, DeliveryState.FAILED, reason)
         self._core.paged_from, self.items, self.size_bytes, self.expiry_s = NONE_PAGED, 0, 0, math.inf

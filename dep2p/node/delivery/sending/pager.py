@@ -13,13 +13,18 @@ from dep2p.node.delivery.context import DeliveryContext
 from dep2p.node.delivery.sending.disk_tail import PAGE_ITEMS, REACH
 from dep2p.node.delivery.sending.lane import SendingLane
 from dep2p.protocols.delivery.lanes import PARCEL_LANES, PROGRAM_LANES, TOPIC_LANES
+from dep2p.protocols.delivery.outcome_codes import MessageOutcome, OutcomeCode
 from dep2p.protocols.delivery.presence import WAITING_ITEMS_MAX
 from dep2p.protocols.delivery.states import PATIENCE_S
 
 _WINDOW_BYTES: Final = 1 << 20
 """The memory that a lane with a link may always use."""
-_PASSED_OVER: Final = f"no program there accepted it, while {REACH:,} later messages were sent"
-_IN_THE_WAY: Final = "no program there accepted it, and it held up the messages for other programs"
+_PASSED_OVER: Final = MessageOutcome(
+    OutcomeCode.NOT_TAKEN, f"no program there accepted it, while {REACH:,} later messages were sent"
+)
+_IN_THE_WAY: Final = MessageOutcome(
+    OutcomeCode.NOT_TAKEN, "no program there accepted it, and it held up the messages for other programs"
+)
 _READ_RETRY_S: Final = 30.0
 _NAMES_MAX: Final = 1_024
 

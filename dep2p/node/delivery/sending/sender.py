@@ -32,6 +32,7 @@ from dep2p.protocols.delivery.lanes import (
     lane_key,
     receiver_name,
 )
+from dep2p.protocols.delivery.outcome_codes import MessageOutcome, OutcomeCode
 from dep2p.protocols.delivery.presence import ReceiverPresence
 from dep2p.protocols.delivery.sender import DeliveryPolicy, SendWindow
 from dep2p.protocols.delivery.states import ENDS, DeliveryState
@@ -90,7 +91,7 @@ class LaneOutcomes(Protocol):
     """The part of `LogOutcomes` to which a lane reports what becomes of its messages."""
 
     def outlasts_member(self, lane: "PeerSender") -> bool: ...
-    def fail_all(self, lane: "PeerSender", reason: str) -> None: ...
+    def fail_all(self, lane: "PeerSender", reason: MessageOutcome) -> None: ...
     def created(self, receipt: Receipt) -> None: ...
     def changed(self, lane: "PeerSender", receipt: Receipt) -> None: ...
     def acknowledged(self, lane: "PeerSender", receipts: list[Receipt]) -> None: ...
@@ -234,7 +235,7 @@ class PeerSender:
                 self._context.due.schedule(self)
         return False
 
-    def drop(self, number: int, reason: str) -> bool:
+    def drop(self, number: int, reason: MessageOutcome) -> bool:
         """Fail the pending message ``number``, and return whether it was found.
 
         A message that is only on disk is found only while a program holds its receipt.
@@ -255,7 +256,7 @@ class PeerSender:
         self._acknowledged(receipts)
         self.go_on()
 
-    def drop_read(self, receipt: Receipt, reason: str) -> None:
+    def drop_read(self, receipt: Receipt, reason: MessageOutcome) -> None:
         """Fail a message that `read` has returned, even if it is only on disk, unless it already has a final state."""
         if not self.core.drop(receipt.number, reason):
             self.tail.end(receipt, DeliveryState.FAILED, reason)
@@ -273,7 +274,7 @@ class PeerSender:
             self.core.unsent = deque(each for each in self.core.unsent if each.number in self.core.unsettled)
         return taken
 
-    def drop_all(self, reason: str) -> int:
+    def drop_all(self, reason: MessageOutcome) -> int:
         """Fail all messages; return how many."""
         dropped = self.tail.clear(reason) + sum(self.core.drop(number, reason) for number in list(self.core.unsettled))
         self.go_on()
@@ -295,7 +296,10 @@ class PeerSender:
             if self._is_durable:
                 receipt.left()
             else:
-                self.core.drop(receipt.number, "this node has stopped, and its outbox is in memory")
+                self.core.drop(
+                    receipt.number,
+                    MessageOutcome(OutcomeCode.NODE_STOPPED, "this node has stopped, and its outbox is in memory"),
+                )
 
     def _changed(self, receipt: Receipt) -> None:
         if receipt.state in ENDS:
@@ -413,7 +417,7 @@ class PeerSender:
         rights = self._context.gate.rights
         removal = None if self.peer == rights.own else rights.removal(self.peer)
         if removal is not None:
-            self._outcomes.fail_all(self, removal)
+            self._outcomes.fail_all(self, MessageOutcome(OutcomeCode.MEMBER_GONE, removal))
             self.dialer.skip_backoff()
         return removal is not None
 

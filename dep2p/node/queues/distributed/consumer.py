@@ -222,7 +222,7 @@ class DistributedConsumer(Consumer):
                         with trio.move_on_after(float("inf") if self.is_exclusive else _CHECK_S):
                             await self._wake.wait()
         finally:
-            self._close(QueueConsumerClosedError("the consumer was closed"))
+            self._close(QueueConsumerClosedError("the consumer was closed"), is_by_owner=True)
             with trio.CancelScope(shield=True):
                 await self._token.aclose()
 
@@ -344,7 +344,7 @@ class DistributedConsumer(Consumer):
         """Close. Messages that were not settled go to other consumers at once: no handler may work on them any more."""
         if self.error is None:
             self._release_inbox()
-            self._close(QueueConsumerClosedError("the consumer was closed"))
+            self._close(QueueConsumerClosedError("the consumer was closed"), is_by_owner=True)
             for shard in list(self._running):
                 shard.is_retiring = True
                 if shard.consumer is not None:
@@ -357,13 +357,13 @@ class DistributedConsumer(Consumer):
         """End: queue or channel are gone."""
         self._close(QueueConsumerClosedError(f"the consumer of {self.queue!r} has ended: {why}"))
 
-    def _close(self, error: Dep2pError) -> None:
+    def _close(self, error: Dep2pError, *, is_by_owner: bool = False) -> None:
         if self.error is None:
             self.error = error
             self._inbox.clear()
             self._wake.set()
             self._arrived.unpark_all()
-            if not isinstance(error, QueueConsumerClosedError) or error.args != ("the consumer was closed",):
+            if not is_by_owner:
                 self._scope.cancel()
             if self.on_lost is not None:
                 self.on_lost()

@@ -30,7 +30,7 @@ def test_the_successor_gets_the_backlog_before_new_messages(tmp_path, is_leaf):
             published = [await site.publish_reliably("a", each, ttl_s=WEEK_S) for each in numbers(3)]
             await invite(fleet, "new", replaces="display")
             async with fleet.running("new") as new:
-                assert {each.last_error for each in site.delivery().outbox()} == {AWAITS_SUCCESSOR}
+                assert {each.code for each in site.delivery().outbox()} == {AWAITS_SUCCESSOR.code}
                 async with new.subscribe("a") as messages:
                     await trio.sleep(0.2)
                     await site.publish_reliably("a", b"3")

@@ -6,6 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dep2p import Lagged
+from dep2p.protocols.delivery.outcome_codes import handler_failure
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.delivery.wire import Hello
 from tests.node.delivery.log.log_setup import in_a_fleet, read
@@ -48,8 +49,8 @@ def test_a_window_claims_only_what_was_handled(steps):
             floor, done = window.dump()
             window = ReceiveWindow(b"epoch", floor=floor, done=done, rejected=window.dump_unhandled())
         elif window.begin(number) == "handle" and step == "reject":
-            window.reject(number, "no")
-        elif not window.reason(number):
+            window.reject(number, handler_failure("no"))
+        elif not any(low <= number <= high for low, high in window.dump_rejected()):
             window.finish(number)
             handled.add(number)
     claimed = set(filter(window.has_handled, range(1, 82)))

@@ -32,7 +32,7 @@ def test_a_new_capture_takes_over_the_backlog_of_a_removed_one(tmp_path, is_leaf
             if is_removed_first:
                 await fleet.hub.governance().remove(old)
                 await trio.sleep(30)
-                assert {each.last_error for each in site.delivery().outbox()} == {AWAITS_CAPTURE}
+                assert {each.code for each in site.delivery().outbox()} == {AWAITS_CAPTURE.code}
         async with fleet.running("site") as site, fleet.hub.subscribe("a.>") as live:
             await trio.sleep(30)
             await capture(fleet.hub)
@@ -54,7 +54,7 @@ async def test_a_capture_of_last_values_does_not_stand_in_for_a_full_one(fleet):
         await capture(fleet.hub, capture_last=True)
         await fleet.hub.governance().remove(old)
         await trio.sleep(30)
-        assert [each.last_error for each in site.delivery().outbox()] == [AWAITS_CAPTURE] * 3
+        assert [each.code for each in site.delivery().outbox()] == [AWAITS_CAPTURE.code] * 3
 
 
 @in_a_fleet
@@ -80,7 +80,7 @@ async def test_what_a_deleted_capture_refuses_waits_for_the_next(fleet):
     async with fleet.running("old") as old:
         await old.queues.of("fleet").delete("history")
         async with fleet.running("site") as site:
-            assert [each.last_error for each in site.delivery().outbox()] == [AWAITS_CAPTURE] * 5
+            assert [each.code for each in site.delivery().outbox()] == [AWAITS_CAPTURE.code] * 5
             await capture(old)
             assert await history(old) == numbers(5)
             assert is_clean(site)
@@ -308,6 +308,6 @@ async def test_a_job_of_a_removed_member_says_that_it_waits_for_another_worker(f
     await fleet.hub.publish_reliably("jobs", b"1", ttl_s=3_600)
     await fleet.hub.governance().remove(old.peer_id)
     await trio.sleep(5)
-    assert [each.last_error for each in fleet.hub.delivery().outbox()] == [AWAITS_WORKER]
+    assert [each.code for each in fleet.hub.delivery().outbox()] == [AWAITS_WORKER.code]
     async with fleet.running("new") as new, new.subscribe("jobs", group="workers") as jobs:
         assert await read(jobs) == [b"1"]

@@ -11,14 +11,9 @@ from dep2p.base.limits import Limits
 from dep2p.errors import DeliveryFailedError, DeliveryQueueFullError, ErrorCode
 from dep2p.host.interface import ByteStream
 from dep2p.node.delivery.receipts import Receipt
+from dep2p.protocols.delivery.outcome_codes import handler_failure
 from dep2p.protocols.delivery.states import DeliveryState
-from dep2p.protocols.delivery.wire import (
-    WINDOW_MAX,
-    Ack,
-    Hello,
-    decode_hello,
-    encode_ack,
-)
+from dep2p.protocols.delivery.wire import WINDOW_MAX, Ack, Hello, decode_hello, encode_ack
 from dep2p.protocols.messaging.incoming import Notification
 from dep2p.protocols.wire.frame import HEADERS, FrameType, encode_error, encode_frame
 from dep2p.testing import MemoryNetwork
@@ -165,7 +160,7 @@ class HostileReceiver:
         encode_ack(Ack(received=2)),
         encode_ack(Ack(handled=[(1, 2)])),
         encode_ack(Ack(handled=[(2**32 - 1, 2**32 - 1)])),
-        encode_ack(Ack(rejected=[(9, "no")])),
+        encode_ack(Ack(rejected=[(9, handler_failure("no"))])),
         message(1),
         hello(),
         encode_frame(FrameType.ACK, b"short"),
@@ -219,7 +214,7 @@ async def test_a_receiver_that_acknowledges_nothing_costs_a_bounded_outbox_and_i
 
 async def test_duplicate_and_old_acks_change_nothing(autojump_clock: MockClock) -> None:
     async with pubsub_nodes(2) as (a, b):
-        ack = encode_ack(Ack(1, [(1, 1)], [(1, "no")]))
+        ack = encode_ack(Ack(1, [(1, 1)], [(1, handler_failure("no"))]))
 
         async def serve(stream: ByteStream) -> None:
             raw = Raw(stream)
