@@ -16,5 +16,7 @@ OLDEST_WIRE_LEVEL: Final = 16
 
 OUTCOME_CODES: Final = 17
 """The rejections in an ACK of reliable delivery have codes."""
+ROW_FLAGS: Final = 17
+"""The row of a closed reader has the fields ``is_restarting`` and ``is_late``."""
 BARE_SUBSCRIBED: Final = 17
 """A consumer sends counts and the values of jobs without a marker byte in SUBSCRIBED."""

@@ -24,7 +24,7 @@ from dep2p.node.delivery.context import DeliveryContext
 from dep2p.node.pubsub.hubs import PubSubHubs
 from dep2p.node.realm.membership import Membership
 from dep2p.protocols.delivery.addressing import TopicMember
-from dep2p.protocols.delivery.readers.differences import RowSieve
+from dep2p.protocols.delivery.readers.differences import Rows, RowSieve
 from dep2p.protocols.delivery.readers.directory import UNLISTED, MemberReaders, ReaderDirectory
 from dep2p.protocols.delivery.readers.rows import (
     NO_LINEAGE,
@@ -34,6 +34,8 @@ from dep2p.protocols.delivery.readers.rows import (
     ReaderKind,
     ReaderRow,
     ReaderTable,
+    as_level_16,
+    from_level_16,
 )
 from dep2p.protocols.delivery.readers.wire import TableNews
 from dep2p.protocols.realm.address_book import LONG_ABSENCE_S
@@ -106,7 +108,7 @@ class KnownReaders:
     def restore(self) -> None:
         """Load the members' stored readers after a restart."""
         for member, listing in self._context.notes_under(_NOTE, MemberReaders).items():
-            self.directory.set(PeerId(member), listing)
+            self.directory.set(PeerId(member), _converted(listing, from_level_16))
         gone = (member for member, each in self.directory.members.items() if each.is_gone)
         self._gone_since_s = dict.fromkeys(gone, trio.current_time())
 
@@ -162,7 +164,7 @@ class KnownReaders:
         """Replace a member's entry. If that changes it, store it and tell the `subscribers`."""
         if (old := self.directory.set(member, new)) is None:
             return
-        self._context.note(_NOTE + member, None if new == UNLISTED else msgpack.encode(new))
+        self._context.note(_NOTE + member, None if new == UNLISTED else msgpack.encode(_converted(new, as_level_16)))
         if new == UNLISTED:
             self._readable.pop(member, None)
         if new.is_gone:
@@ -412,6 +414,12 @@ class KnownReaders:
         if member not in self._readable or self._readable[member][0] != rights:
             self._readable[member] = rights, RowSieve(partial(_may_read, rights))
         return self._readable[member][1].of(rows)
+
+
+def _converted(listing: MemberReaders, convert: Callable[[Rows], Rows]) -> MemberReaders:
+    table = listing.table.converted(convert)
+    rows = table.rows if listing.rows is listing.table.rows else convert(listing.rows)
+    return structs.replace(listing, table=table, rows=rows)
 
 
 def _may_read(rights: RightSet, row: ReaderRow) -> bool:

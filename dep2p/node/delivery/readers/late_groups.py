@@ -15,7 +15,7 @@ from dep2p.base.seams import time
 from dep2p.node.delivery.context import DeliveryContext
 from dep2p.node.delivery.readers.known import KnownReaders
 from dep2p.node.pubsub.joined_topics import JoinedTopics
-from dep2p.protocols.delivery.readers.rows import ReaderKind, ReaderRow, RowState, late_among
+from dep2p.protocols.delivery.readers.rows import ReaderKind, ReaderRow, RowState
 
 _logger = logging.getLogger("dep2p.delivery")
 _NOTE: Final = "lapsed groups"
@@ -62,7 +62,7 @@ class LateGroups:
             elif group not in self._declared and self._young.pop(group, None) is None:
                 self._lapsed[group] = None
                 self._store()
-        self._note_away(_workers(tuple(late_among(rows))).keys() - self._young.keys())
+        self._note_away(_workers(tuple(each for each in rows if each.is_late)).keys() - self._young.keys())
 
     def _note_away(self, groups: set[_Group]) -> None:
         if groups != self._away_since_s.keys():

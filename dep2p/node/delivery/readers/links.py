@@ -32,6 +32,8 @@ from dep2p.protocols.delivery.readers.wire import (
     TablesFlush,
     decode_readers_frame,
     encode_readers_frame,
+    for_level,
+    from_any_level,
     readers_protocol,
 )
 from dep2p.protocols.timing.backoff import Backoff
@@ -276,14 +278,15 @@ class ReaderLinks:
 
     def _collect(self, sent: LinkTables, link: SessionLink, bytes_max: int) -> list[bytes]:
         exchange = self._exchange(link)
-        messages = [] if exchange is None else list(map(sent.shortened, exchange.take(bytes_max)))
+        taken = () if exchange is None else exchange.take(bytes_max)
+        messages = [sent.shortened(for_level(each, link.level)) for each in taken]
         return [encode_readers_frame(messages)] if messages else []
 
     def _on_frames(self, received: LinkTables, link: SessionLink, frames: list[Frame]) -> None:
         was_complete, self._reading = self.is_complete, link
         try:
             for frame in frames:
-                for message in map(received.restored, decode_readers_frame(frame)):
+                for message in map(from_any_level, map(received.restored, decode_readers_frame(frame))):
                     if isinstance(message, TablesFlush) and not message.is_answer:
                         self.declare_own()
                     (self._exchange(link) or self._answering(link, message)).handle(message)
