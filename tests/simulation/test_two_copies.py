@@ -1,4 +1,4 @@
-"""A reader that its author has never reached gets a message both by gossip and by the log."""
+"""A reader of which its author learns late can get a message both by gossip and by the log."""
 
 import itertools
 from contextvars import copy_context
@@ -31,7 +31,7 @@ def with_a_newcomer(kind, readers, *earlier, size=0, senders=(), later=(), optio
 
 @pytest.fixture
 def both_ways(monkeypatch):
-    """Send both copies, as an author of release 0.15.0 does to a reader that it has never reached."""
+    """Send both copies, as a backfill after gossip does."""
     monkeypatch.setattr(Audience, "needs_gossip", True)
     monkeypatch.setattr(Audience, "ignoring_gossip", property(lambda audience: audience.workers))
 

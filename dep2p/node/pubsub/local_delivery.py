@@ -156,25 +156,14 @@ class LocalReaders:
             try:
                 message = self.public_message(deliver.message, deliver.peer, now)
             except SealedContentError:  # the validation has counted it
-                pass
-            else:
-                self._counters["messages_delivered"] += self._put(states, deliver.message, message)
                 return
+            self._counters["messages_delivered"] += self._put(states, deliver.message, message)
         elif not states:
             self._counters["messages_carried"] += 1
         elif not self._joined.recorders_of(deliver.message.topic):
             self._counters["messages_without_subscription"] += 1
         else:
             self._counters["messages_only_captured"] += 1
-        if self._joined.outcomes is not None:
-            self._joined.outcomes.unread(deliver.message.id)
-
-    def note_refused(self, message: RouterMessage) -> None:
-        """Note a message that validation has not accepted. If a lane brings it too, that copy is judged anew."""
-        headers = message.headers
-        has_two_copies = OwnHeader.LOGGED_FOR in headers.own and not self._owner.logged.is_brought(headers)
-        if has_two_copies and self._joined.outcomes is not None:
-            self._joined.outcomes.gossip_ignored(message.id)
 
     def _put(self, states: Sequence[SharedTopic], signed: RouterMessage, message: TopicMessage) -> bool:
         """Give a message to the subscriptions, and return whether any of them is chosen for it."""
@@ -221,9 +210,6 @@ class LocalReaders:
             self._put_all(readers, messages, bodies, peer, now)
             return
         self._counters["messages_without_subscription" if states else "messages_carried"] += len(messages)
-        if self._joined.outcomes is not None:
-            for message in messages:
-                self._joined.outcomes.unread(message.id)
 
     def _put_all(
         self,

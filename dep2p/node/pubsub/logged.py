@@ -180,9 +180,5 @@ class LoggedTopics:
         """Count a message of another member that gossip has not brought."""
         self.count(message, author)
         if OwnHeader.RETAIN in (own := message.headers.own) and OwnHeader.LOGGED_FOR not in own:
-            self.mark_seen(message)  # so its value, which comes too, is known to be no news
-
-    def mark_seen(self, message: RpcMessage) -> None:
-        """Make later copies from gossip duplicates."""
-        self._pubsub.wake()
-        self._router.mark_seen(message.id, trio.current_time(), message.author, message.seqno)
+            self._pubsub.wake()  # its value comes too, and is then known to be no news
+            self._router.mark_seen(message.id, trio.current_time(), message.author, message.seqno)

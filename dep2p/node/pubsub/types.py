@@ -113,7 +113,6 @@ class ProgramOutcomes(Struct, frozen=True, kw_only=True):
     handled: Callable[[Sequence[bytes]], None]
     failed: Callable[[bytes, str], None]
     unread: Callable[[bytes], None]
-    gossip_ignored: Callable[[bytes], None]
 
 
 class ReliableTopics(Protocol):

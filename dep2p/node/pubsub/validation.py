@@ -87,9 +87,6 @@ class JudgedReaders(Protocol):
     def hear_unjudged(self, message: RouterMessage) -> None:
         """Note a neighbour's message that goes to validators."""
 
-    def note_refused(self, message: RouterMessage) -> None:
-        """Note a message that has passed the check of its signature, and is not accepted."""
-
 
 class Validation:
     """The messages that wait for a verdict.
@@ -234,7 +231,7 @@ class Validation:
                     return
                 admission = access.admission(message, False)
             # Not REJECT: the neighbour may not know of the change yet, and must not lose score for it.
-            self._conclude(ticket, message, _ACCEPT if admission == "forward" else Verdict.IGNORE)
+            self._judge.judged(ticket, _ACCEPT if admission == "forward" else Verdict.IGNORE)
             return
         validators = self.by_topic.get(message.topic)
         if validators:
@@ -242,11 +239,6 @@ class Validation:
             self._ask(ticket, message, peer, list(validators))
         else:
             self._judge.judged(ticket, _ACCEPT)
-
-    def _conclude(self, ticket: int, message: RouterMessage, verdict: Verdict) -> None:
-        self._judge.judged(ticket, verdict)
-        if verdict is not _ACCEPT:
-            self._readers.note_refused(message)
 
     def _keep_early(self, ticket: int, message: RouterMessage, peer: PeerId, since_s: float | None) -> bool:
         now = trio.current_time()
@@ -317,14 +309,14 @@ class Validation:
             except Exception:
                 logger.exception("a validator of topic %r failed: its message is ignored", message.topic)
                 self._counters["validators_failed"] += 1
-                self._conclude(ticket, message, Verdict.IGNORE)
+                self._judge.judged(ticket, Verdict.IGNORE)
                 return
             if inspect.isawaitable(answer):
                 if not validator.has_room_for(public) or self._nursery is None:
                     if inspect.iscoroutine(answer):
                         answer.close()
                     self._counters["validations_throttled"] += 1
-                    self._conclude(ticket, message, Verdict.THROTTLED)
+                    self._judge.judged(ticket, Verdict.THROTTLED)
                     return
                 validator.running += 1
                 self._at_work += 1
@@ -334,7 +326,7 @@ class Validation:
                 return
             verdict = _as_verdict(answer)
             if verdict is not Verdict.ACCEPT:
-                self._conclude(ticket, message, verdict)
+                self._judge.judged(ticket, verdict)
                 return
         self._judge.judged(ticket, Verdict.ACCEPT)
 
@@ -362,7 +354,7 @@ class Validation:
             self._at_work -= 1
         if self._access is not None and self._access.admission(signed, False) != "admit":
             verdict = Verdict.IGNORE  # the author lost the right during validation
-        self._conclude(ticket, signed, verdict)
+        self._judge.judged(ticket, verdict)
         self._judge.received_all()
         self._resume_if_low()
 

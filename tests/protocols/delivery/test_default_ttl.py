@@ -1,4 +1,4 @@
-"""Frames and parcels say which records have the default time to live, and those of release 0.15.0 still decode."""
+"""Frames and parcels say which records have the default time to live."""
 
 import pytest
 from msgspec import msgpack
@@ -23,8 +23,8 @@ def test_the_flags_hold_whatever_time_is_left(flags):
     assert received([DAYS_30, 60, 60], flags) == flags
 
 
-def test_without_flags_only_a_recent_message_of_30_days_has_the_default():
-    assert received([DAYS_30, DAYS_30 - 299, DAYS_30 - 301], []) == [True, True, False]
+def test_without_flags_no_message_has_the_default():
+    assert received([DAYS_30] * 3, []) == [False] * 3
     assert received([], []) == [False] * 3
 
 

@@ -12,7 +12,6 @@ ONLY_CAPTURES is_kept                     | knows_programs is_subscribed        
 ONLY_CAPTURES                             | knows_programs is_subscribed        | REJECT
 is_kept                                   |                                     | CONFIRM
 is_kept is_refused                        |                                     | OFFER_TO_PROGRAMS
-is_kept may_come_by_gossip                |                                     | OFFER_TO_PROGRAMS
 is_kept                                   | knows_programs                      | OFFER_TO_PROGRAMS
                                           | is_subscribed can_store             | OFFER_TO_PROGRAMS
 is_from_client                            | is_subscribed can_store             | STORE_FOR_PROGRAMS

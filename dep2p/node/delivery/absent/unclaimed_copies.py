@@ -1,6 +1,6 @@
 """Takes back the copies for a subscription that has ended for good.
 
-They would hold up later messages on a thin link, and a member of release 0.14.0 would let them wait for a program.
+They would hold up later messages on a thin link.
 """
 
 from functools import partial

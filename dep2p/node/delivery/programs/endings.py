@@ -19,7 +19,6 @@ import trio
 from dep2p.base.restart_times import DEPLOY_S, REST_S
 from dep2p.node.delivery.arrival import Arrival
 from dep2p.node.delivery.programs.filters import ProgramFilters
-from dep2p.node.delivery.programs.message_states import ProgramState
 from dep2p.node.delivery.programs.seats import ProgramSeats
 from dep2p.node.pubsub.service import PubSub
 from dep2p.protocols.delivery.outcome_codes import SERVICE_ENDED, MessageOutcome
@@ -79,7 +78,7 @@ class ProgramEndings:
     def end_leftover(self, arrival: Arrival) -> None:
         """End what a script has left: as handled if a capture or a session has stored it, or else as rejected."""
         message_id = arrival.message.id
-        if self._states.state_of(message_id) in (ProgramState.HELD, ProgramState.DECIDED) or not self._may_end(arrival):
+        if self._states.has_come(message_id) or not self._may_end(arrival):
             return
         if arrival.is_kept or arrival.was_from_client:
             self._states.await_if_first(arrival)

@@ -25,7 +25,7 @@ class LocalPrograms:
     def __init__(self, log: MessageLog, pubsub: PubSub, resend: Callable[[str], None]) -> None:
         context, store = log.context, SeatStore(log)
         self._pubsub = pubsub
-        self.states: MessageStates = MessageStates(context, store.table, pubsub)
+        self.states: MessageStates = MessageStates(context, store.table)
         scripts = EndedScripts(context, self.states, lambda arrival: self.endings.end_leftover(arrival))
         verdicts = self._verdicts = ProgramVerdicts(self.states, store, scripts, pubsub.logged, resend)
         self.seats: ProgramSeats = ProgramSeats(context, pubsub, store, verdicts, scripts)
@@ -40,7 +40,6 @@ class LocalPrograms:
             handled=verdicts.handled,
             failed=verdicts.failed,
             unread=verdicts.give_back,
-            gossip_ignored=verdicts.mark_unread_unless_held,
         )
 
     def restore(self) -> None:

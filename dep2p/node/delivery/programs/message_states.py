@@ -1,13 +1,10 @@
 """What this node's programs have done with each reliable publish, and which senders wait to hear of it.
 
-A message is in one `ProgramState`:
-
-| State | It begins when | A copy that arrives |
+| A message is | From when | A copy that arrives |
 |---|---|---|
-| `NEW` | nothing is known of it | is delivered, unless gossip has brought it |
-| `HELD` | a subscription or a worker gets it | waits for the verdict |
-| `DECIDED` | the first program handles or rejects it | gets the same verdict |
-| `UNREAD` | no program gets or keeps it, or its rejection is reported | is delivered, even if gossip has brought it |
+| *new* | no program has it, or its rejection is reported | is delivered |
+| *held* | a subscription or a worker gets it | waits for the verdict |
+| *decided* | the first program handles or rejects it | gets the same verdict |
 
 Apart from that, a message is *awaited* while a copy of it is unacknowledged, and is to be answered with the verdict.
 Seats keep their own part of this on disk, in the `SeatTable`. All else is in memory and bounded: to forget a message
@@ -15,15 +12,12 @@ costs a repeat, and loses nothing, because its sender keeps it until it has a ve
 """
 
 from collections.abc import Sequence
-from enum import Enum, auto
 from itertools import islice
 from typing import Final, NamedTuple
 
-from dep2p.gossipsub.headers import OwnHeader
 from dep2p.node.delivery.arrival import Arrival, TopicAnswer
 from dep2p.node.delivery.context import DeliveryContext
 from dep2p.node.delivery.programs.seat_store import SeatedMessage
-from dep2p.node.pubsub.service import PubSub
 from dep2p.protocols.delivery.outcome_codes import (
     SUCCESS,
     MessageOutcome,
@@ -31,20 +25,11 @@ from dep2p.protocols.delivery.outcome_codes import (
 from dep2p.protocols.delivery.seats.table import SeatTable
 
 _REMEMBERED_MAX: Final = 16_384
-"""The most unread messages, and the most verdicts in each of two generations."""
+"""The most verdicts in each of two generations."""
 _AWAITED_MAX: Final = 131_072
 """The most messages that await a program's verdict. Beyond it the oldest are forgotten, and their senders retry."""
 _COPIES_MAX: Final = 4
 """The most copies of one message that await its verdict. Each link of a sender may bring one."""
-
-
-class ProgramState(Enum):
-    """See the table above."""
-
-    NEW = auto()
-    HELD = auto()
-    DECIDED = auto()
-    UNREAD = auto()
 
 
 class ProgramVerdict(NamedTuple):
@@ -96,37 +81,30 @@ class _Verdicts:
 
 
 class MessageStates:
-    """The `ProgramState` of each message, and its awaited copies."""
+    """The state of each message, and its awaited copies."""
 
-    def __init__(self, context: DeliveryContext, table: SeatTable[SeatedMessage], pubsub: PubSub) -> None:
+    def __init__(self, context: DeliveryContext, table: SeatTable[SeatedMessage]) -> None:
         self._table = table
         self._counts = context.counts
-        self._own = context.gate.rights.own
-        self._pubsub = pubsub
         self.is_lane_behind: bool = True
         """Whether programs may still get a message from this node's lane to itself. No later one may overtake it."""
         self._workers: dict[bytes, int] = {}
         """How many workers hold each message that its author did not assign as a job. Workers have no seats."""
         self._verdicts = _Verdicts()
-        self._unread: dict[bytes, None] = {}
         self._awaited: dict[bytes, list[Arrival]] = {}
         self.origins: dict[bytes, object] = {}
         """By message id, the local topic handle that has published the message, and must not get it back."""
 
-    def state_of(self, message_id: bytes) -> ProgramState:
-        """Return a message's state. One that a second program still holds is `DECIDED` after the first verdict."""
-        if self.verdict_of(message_id) is not None:
-            return ProgramState.DECIDED
-        if self.is_held(message_id):
-            return ProgramState.HELD
-        return ProgramState.UNREAD if message_id in self._unread else ProgramState.NEW
+    def has_come(self, message_id: bytes) -> bool:
+        """Whether a message is held or decided, so that a further copy must not be delivered."""
+        return self.is_held(message_id) or self.verdict_of(message_id) is not None
 
     def is_held(self, message_id: bytes) -> bool:
         """Whether any subscription or worker has a message, and has not finished it."""
         return message_id in self._workers or self._table.is_held(message_id)
 
     def verdict_of(self, message_id: bytes) -> ProgramVerdict | None:
-        """Return the verdict of a `DECIDED` message, and None for any other."""
+        """Return the verdict of a decided message, and None for any other."""
         seated = self._table.open_messages.get(message_id)
         if seated is not None and seated.outcome is not None:  # perhaps from an earlier run
             return HANDLED if seated.outcome == SUCCESS else ProgramVerdict("rejected", seated.outcome)
@@ -145,32 +123,6 @@ class MessageStates:
     def knows_any(self, message_ids: Sequence[bytes]) -> bool:
         """Whether one of these messages is awaited, or was decided lately."""
         return not self._awaited.keys().isdisjoint(message_ids) or self._verdicts.has_any(message_ids)
-
-    # Duplicates
-
-    def may_come_by_gossip(self, arrival: Arrival) -> bool:
-        """Whether gossip may deliver this message to local programs too, so that the two copies need deduplicating."""
-        headers = arrival.message.headers
-        if arrival.record is None:
-            return True
-        is_gossiped = OwnHeader.LOGGED_FOR in headers.own and not (
-            arrival.author == self._own or arrival.is_for_programs
-        )
-        return is_gossiped and not self._pubsub.logged.is_brought(headers)
-
-    def has_come(self, arrival: Arrival) -> bool:
-        """Whether a local subscription has already received this message, by gossip or in an earlier delivery."""
-        message_id = arrival.message.id
-        if (state := self.state_of(message_id)) is not ProgramState.NEW:
-            return state is not ProgramState.UNREAD
-        if not self.may_come_by_gossip(arrival):
-            return False
-        programs = self._pubsub.logged.programs(arrival.message.topic)  # gossip forgets a message within minutes
-        return self._pubsub.has_seen(message_id) or any(one.has_passed_on(message_id) for one in programs)
-
-    def holds_gossiped(self, arrival: Arrival) -> bool:
-        """Whether a program may have a message from gossip, and has yet to finish it."""
-        return self.is_held(arrival.message.id) and self.may_come_by_gossip(arrival)
 
     # Awaited copies
 
@@ -208,10 +160,6 @@ class MessageStates:
 
     # Changes of state
 
-    def note_given(self, message_id: bytes) -> None:
-        """End `UNREAD`, because the message is delivered again."""
-        self._unread.pop(message_id, None)
-
     def give_to_workers(self, message_id: bytes, count: int) -> None:
         """Record that so many workers hold a message."""
         self._workers[message_id] = count
@@ -224,7 +172,7 @@ class MessageStates:
         return count > 0
 
     def decide(self, message_ids: Sequence[bytes], verdict: ProgramVerdict) -> None:
-        """Make messages `DECIDED`, and answer their awaited copies. The caller then saves the seats."""
+        """Make messages decided, and answer their awaited copies. The caller then saves the seats."""
         self._verdicts.add(message_ids, verdict)
         if not (
             self._awaited or self._table.open_messages or self._workers
@@ -239,12 +187,5 @@ class MessageStates:
                 verdict.answer(arrival)
 
     def forget_verdict(self, message_id: bytes) -> None:
-        """End `DECIDED` for a message whose rejection its sender has heard, so that a replay is delivered."""
+        """Make a message new whose rejection its sender has heard, so that a replay is delivered."""
         self._verdicts.remove(message_id)
-
-    def mark_unread(self, message_id: bytes) -> None:
-        """Make a message `UNREAD`."""
-        if len(self._unread) >= _REMEMBERED_MAX:
-            for old in list(islice(self._unread, _REMEMBERED_MAX // 16)):
-                del self._unread[old]
-        self._unread[message_id] = None

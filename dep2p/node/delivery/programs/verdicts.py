@@ -7,9 +7,6 @@
 | is the last to hold it, and ends without finishing it | unsubscribed: resend it, with all later ones |
 
 The first two are *verdicts*, and final. Only a message's first verdict counts, until its author replays it.
-
-A message is *held* while a running program has it. One that no program holds or has finished is marked *unread*, so
-that its next copy is offered to programs again, and is not taken for a duplicate.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -86,7 +83,7 @@ class ProgramVerdicts:
             self.room.wake_all()
 
     def repeat(self, arrival: Arrival) -> None:
-        """Answer a further copy of a `DECIDED` message with its verdict."""
+        """Answer a further copy of a decided message with its verdict."""
         message_id = arrival.message.id
         verdict = self.states.verdict_of(message_id)
         assert verdict is not None
@@ -102,7 +99,7 @@ class ProgramVerdicts:
         A mere retry has the same number in its lane, so the receive window still answers it with the rejection.
         """
         self.states.forget_verdict(message_id)
-        self._mark_unread(message_id)
+        self._report_unread(message_id)
 
     # Messages without a verdict
 
@@ -118,27 +115,19 @@ class ProgramVerdicts:
             self.resend(name)
 
     def give_back(self, message_id: bytes) -> None:
-        """Leave a message unacknowledged, because a worker has ended without handling it, or no program got it."""
+        """Leave a message unacknowledged, because a worker has ended without handling it."""
         if self.states.take_from_worker(message_id):
             self.leave_to_authors([message_id])
-        else:
-            self.mark_unread_unless_held(message_id)
-
-    def mark_unread_unless_held(self, message_id: bytes) -> None:
-        """Record that one copy of a message, such as that of gossip, has reached no program."""
-        if not self.states.is_held(message_id):
-            self._mark_unread(message_id)
 
     def leave_to_authors(self, message_ids: Iterable[bytes]) -> None:
         """Make authors resend the messages that a program has returned unhandled, unless another program holds them."""
         for message_id in message_ids:
             if not self.states.is_held(message_id):
                 self.states.is_lane_behind = True  # so that this node's next publish does not overtake the resend
-                self._mark_unread(message_id)
+                self._report_unread(message_id)
 
-    def _mark_unread(self, message_id: bytes) -> None:
+    def _report_unread(self, message_id: bytes) -> None:
         """Tell the senders that no program has a message, and have it resent at once if another is subscribed now."""
-        self.states.mark_unread(message_id)
         for arrival in self.states.awaiting(message_id):
             arrival.source.answer(arrival, "unsubscribed")
             if self._logged.programs(arrival.message.topic):

@@ -51,7 +51,7 @@ class ArrivalChecks:
             message, reason = each.message, self._objection(each)
             if not (reason or each.is_only_confirmation_request):
                 is_foreign = each.author != own and not each.is_for_programs
-                is_new = is_foreign and not self._programs.states.has_come(each)
+                is_new = is_foreign and not self._programs.states.has_come(message.id)
                 is_judged = is_foreign and message.topic in validated
                 each.payload = message.data
                 if is_judged or is_sealed(message.data):

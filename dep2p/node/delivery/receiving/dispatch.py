@@ -87,9 +87,7 @@ class ProgramDispatch:
             is_refused=bool(arrival.refusal),
             is_unreadable=arrival.is_unreadable,
             has_reader_departed=bool(arrival.departure),
-            may_come_by_gossip=states.may_come_by_gossip(arrival),
-            # Left with its sender, an unfinished message from gossip would follow later ones if its program crashed.
-            has_reached_programs=is_from_client and states.has_come(arrival) and not states.holds_gossiped(arrival),
+            has_reached_programs=is_from_client and states.has_come(arrival.message.id),
             was_offered=was_offered,
             # No subscription takes it, yet a copy awaits a verdict: a program got it, and ended without finishing it.
             was_returned=was_offered and bool(states.awaiting(arrival.message.id)),
@@ -160,12 +158,10 @@ class ProgramDispatch:
                     record.purpose = CopyPurpose.ONLY_SEATS
                 await self._log.appender.append(entry := RecordEntry(record, TTL_MAX_S, self._program_lanes))
                 # Running programs need not wait for the commit.
-                if entry.kept and each.payload is not None and not self._programs.states.has_come(each):
+                if entry.kept and each.payload is not None and not self._programs.states.has_come(each.message.id):
                     content = SeatedMessage(each.message, each.author, each.payload)
                     self._programs.intake.offer_early(content, TTL_MAX_S, each.groups, is_caught_up=is_caught_up)
                 appended.append((each, entry))
-                if self._programs.states.may_come_by_gossip(each):
-                    self._pubsub.logged.mark_seen(each.message)
         except StreamClosedError:  # this node stops: its next run gets the rest
             pass
         except MessageTooLargeError as error:

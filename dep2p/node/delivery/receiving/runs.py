@@ -11,8 +11,8 @@ from dep2p.protocols.rights.seal_mark import is_sealed
 def topics_of_run(arrivals: Sequence[Arrival], message_bytes_max: int) -> set[str]:
     """Return the topics of a batch whose messages can be checked together, or an empty set if they cannot.
 
-    All must have the same author and link, and be for all readers of this node. None may be a job, sealed, too large,
-    retained, or also carried by gossip.
+    All must have the same author and link, and be for all readers of this node. None may be a job, sealed, too large
+    or retained.
     """
     author, source, for_readers = arrivals[0].author, arrivals[0].source, CopyPurpose.READERS
     topics: set[str] = set()
@@ -26,7 +26,7 @@ def topics_of_run(arrivals: Sequence[Arrival], message_bytes_max: int) -> set[st
         if len(record.data) + len(record.headers) > message_bytes_max or is_sealed(record.data):
             return set()
         if (keys := each.message.headers.own_keys) is not checked_keys:
-            if OwnHeader.RETAIN in keys or OwnHeader.LOGGED_FOR in keys:
+            if OwnHeader.RETAIN in keys:
                 return set()
             checked_keys = keys
         topics.add(record.topic)
