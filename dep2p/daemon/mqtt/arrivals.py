@@ -3,11 +3,10 @@
 from contextlib import suppress
 
 from dep2p.base.topic_patterns import matches
-from dep2p.daemon.mqtt.headers import comes_by_link, mqtt_message
+from dep2p.daemon.mqtt.headers import mqtt_message
 from dep2p.node.delivery.arrival import Arrival
 from dep2p.node.history.retained.site_tags import is_in_update, is_not_logged_for
 from dep2p.protocols.mqtt.broker import MqttBroker
-from dep2p.protocols.mqtt.federation import Federation
 from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.protocols.mqtt.reasons import MqttError
 from dep2p.protocols.mqtt.routing import TopicRoute
@@ -24,23 +23,19 @@ def for_sessions(arrival: Arrival, now: float) -> MqttMessage:
     return message
 
 
-def comes_otherwise(arrival: Arrival, federation: Federation, own: PeerId) -> bool:
+def comes_otherwise(arrival: Arrival, own: PeerId) -> bool:
     """Whether the sessions get a message by another way than its lane."""
     headers, author = arrival.message.headers, arrival.author
-    if arrival.is_from_client:
-        return (
-            author == own  # from the client itself
-            or is_in_update(headers, own)  # on the direct link from its site
-            or is_not_logged_for(headers, author, own)  # from this site's copy of the retained values
-        )
-    # Release 0.4.0 stored no record, and sent its clients' messages on the direct links as well.
-    is_marked_for_link = arrival.record is None and comes_by_link(headers)
-    return is_marked_for_link and (author == own or author in federation.sites)
+    return arrival.is_from_client and (
+        author == own  # from the client itself
+        or is_in_update(headers, own)  # on the direct link from its site
+        or is_not_logged_for(headers, author, own)  # from this site's copy of the retained values
+    )
 
 
 def is_open_to_shares(arrival: Arrival) -> bool:
     """Whether a program has published a message, and has left it to each site to choose its shared subscribers."""
-    return arrival.record is not None and not arrival.is_from_client and arrival.groups.is_open
+    return not arrival.is_from_client and arrival.groups.is_open
 
 
 def give_to_workers(broker: MqttBroker, arrival: Arrival, route: TopicRoute, message: MqttMessage, now: float) -> None:

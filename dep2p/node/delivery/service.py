@@ -55,6 +55,7 @@ from dep2p.protocols.wire.payload import HeaderEncoder, check_body, check_name
 from dep2p.storage.delivery_store import OVERHEAD_BYTES
 from dep2p.topic_types import Acknowledgement
 from dep2p.types import PeerId, RealmId, Rng
+lazy from dep2p.node.delivery.migrations.old_publishes import as_record
 lazy from dep2p.node.delivery.trace_events import TracedStatuses, member_backlogs
 
 _IDLE_CHECK_S: Final = 60.0
@@ -178,10 +179,12 @@ class _ReplayEntry(_DirectEntry):
     """Appends a lost message to its original lane again, as a new message."""
 
     def __init__(self, log: MessageLog, lost: LostMessage, unaddressed: UnaddressedCopies) -> None:
+        content = lost.head, lost.flags, _body_to_replay(lost)
+        head, flags, body = as_record(*content) if lost.head and lost.topic else content
         receipt = Receipt(
-            lost.head,
-            lost.flags,
-            _body_to_replay(lost),
+            head,
+            flags,
+            body,
             trio.current_time(),
             is_restored=True,
             ttl_s=lost.ttl_ms / 1_000,

@@ -1,13 +1,10 @@
-"""Moves the publishes that release 0.5.0 stored among a member's reliable sends to their own lanes.
+"""Moves the publishes that releases up to 0.5.0 stored among a member's reliable sends to their own lanes.
 
-In their own lanes, a send that waits for its handler cannot block them, and new publishes queue behind them. Publishes
-of 0.4.0 and earlier have an older format and cannot move, so the member's other lanes wait for them.
+In their own lanes, a send that waits for its handler cannot block them, and new publishes queue behind them.
 """
 
 from functools import partial
 from typing import Final
-
-import trio
 
 from dep2p.node.delivery.absent.backfill import Backfill
 from dep2p.node.delivery.log.message_log import MessageLog
@@ -22,15 +19,12 @@ _MOVING_NOTE: Final = "misplaced "
 
 
 def move_misplaced(log: MessageLog, backfill: Backfill) -> None:
-    """Start or resume moving the publishes that release 0.5.0 stored in the lane of direct sends to their own lanes.
+    """Start or resume moving the publishes in the lane of direct sends to their own lanes.
 
     Call it before any lane has a link.
     """
     context = log.context
     for lane in [each for each in log.lanes.values() if each.lane == MAIN_LANE]:
-        if any(each.topic and each.head for each in lane.core.unsettled.values()):
-            log.older_publishes[lane.peer] = trio.Event()
-            context.start(partial(_await_older, log, lane))
         if _DONE_NOTE not in context.notes and lane.backlog and lane.last_topic_number:
             context.note(_MOVING_NOTE + lane.key, b"%d" % lane.core.next_number)
             for number in (CLIENT_LANE, TOPIC_LANES[0]):
@@ -39,11 +33,6 @@ def move_misplaced(log: MessageLog, backfill: Backfill) -> None:
             lane.is_paused = True
             context.start(partial(_remove_moved, log, lane))
     context.note(_DONE_NOTE, b"")
-
-
-async def _await_older(log: MessageLog, lane: PeerSender) -> None:
-    await lane.flush(lane.last_topic_number + 1)
-    log.older_publishes.pop(lane.peer).set()
 
 
 async def _remove_moved(log: MessageLog, lane: PeerSender) -> None:

@@ -49,7 +49,7 @@ class ArrivalChecks:
         validated, own = self._pubsub.validators.by_topic, self._rights.own
         for each in arrivals:
             message, reason = each.message, self._objection(each)
-            if not (reason or each.is_only_confirmation_request):
+            if not reason:
                 is_foreign = each.author != own and not each.is_for_programs
                 is_new = is_foreign and not self._programs.states.has_come(message.id)
                 is_judged = is_foreign and message.topic in validated

@@ -81,7 +81,7 @@ class CaptureIntake:
 
     async def _commit(self, arrivals: list[Arrival]) -> tuple[list[Arrival], Mapping[bytes, Dep2pError]]:
         """Store the messages that have a signature. Returns those, and by message id the errors of any that failed."""
-        signed = await self._proved(arrivals)
+        signed = self._proved(arrivals)
         return signed, await self._captures.store([each.message for each in signed]) if signed else {}
 
     def _is_due_here(self, arrival: Arrival) -> bool:
@@ -98,7 +98,7 @@ class CaptureIntake:
         headers, (capturing, _patterns) = arrival.message.headers, self._captures.of_topic(arrival.message.topic)
         return not any(is_brought_to(headers, mark_of(each)) for each in capturing)
 
-    async def _proved(self, arrivals: list[Arrival]) -> list[Arrival]:
+    def _proved(self, arrivals: list[Arrival]) -> list[Arrival]:
         """Verify the authors' signatures, which a capture stores, and return the signed messages.
 
         Raises ProtocolError for an invalid signature.
@@ -107,25 +107,13 @@ class CaptureIntake:
         for each in arrivals:
             if each.signed is not None:
                 each.signed.prove(each.message, each.index)
-            if not each.message.signature:
-                await self._find_in_capture(each)
+            if not each.message.signature:  # it has come in the single form
+                each.refusal = MessageOutcome(OutcomeCode.CAPTURE_FAILED, "its author did not know of the capture")
             elif checked is None or each.signed is not checked:  # one signature covers all records of a frame
                 if self._pubsub.check_signature(each.message) is not None:
                     raise ProtocolError("a message for a capturing queue does not have its author's signature")
                 checked = each.signed
         return [each for each in arrivals if each.message.signature]
-
-    async def _find_in_capture(self, arrival: Arrival) -> None:
-        """Check whether the capture has got an unsigned message from pub/sub, which alone brings its signature.
-
-        Authors before release 0.5.0 stored a message unsigned if they did not know of the capture.
-        """
-        message = arrival.message
-        arrival.is_kept = await self._captures.has_stored(message.topic, message.id)
-        if not (arrival.is_kept or arrival.is_only_confirmation_request):
-            arrival.refusal = MessageOutcome(
-                OutcomeCode.CAPTURE_FAILED, "the capturing queue missed it, and its author did not know of that queue"
-            )
 
 
 def _is_temporary(error: Dep2pError, arrival: Arrival) -> bool:

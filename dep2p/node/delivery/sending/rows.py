@@ -11,6 +11,7 @@ from dep2p.node.delivery.receipts import Receipt
 from dep2p.protocols.delivery.lanes import split_key
 from dep2p.protocols.delivery.records import decode_topic_record
 from dep2p.storage.delivery_store import DEFAULT_TTL, OutboxRow
+lazy from dep2p.node.delivery.migrations.old_publishes import as_record
 
 _TTL_MAX_S: Final = 1e12
 """The setting may be infinite, which the column cannot hold."""
@@ -41,6 +42,7 @@ def stored_receipts(context: DeliveryContext, key: str, rows: Iterable[OutboxRow
         created_s = now - context.ages.age_s(row.created_us, now)
         topic = row.topic if row.head else decode_topic_record(row.body).topic
         ttl_s = 0.0 if row.flags & DEFAULT_TTL else earlier_ttls_s.get(row.ttl_ms, row.ttl_ms / 1_000)
-        fields = row.head, row.flags & ~DEFAULT_TTL, row.body, created_s, True, ttl_s, row.number
+        content = row.head, row.flags & ~DEFAULT_TTL, row.body
+        fields = *(as_record(*content) if row.head and row.topic else content), created_s, True, ttl_s, row.number
         found.append(Receipt(*fields, peer=peer, name=row.name or topic, topic=topic, lane=lane))
     return found

@@ -114,7 +114,6 @@ _READS_BYTES: Final = 256
 _REQUESTS_MAX: Final = 8_192
 _ANSWER_S: Final = 10.0
 _POLL_S: Final = 0.02
-_COPY_WAIT_S: Final = 1.0
 
 _author_of: Final = lru_cache(maxsize=4_096)(peer_id_from_bytes)
 
@@ -592,14 +591,6 @@ class Captures:
                 except Dep2pError as error:
                     errors = {message.id: error for message in its} | errors
         return errors
-
-    async def has_stored(self, topic: str, message_id: bytes) -> bool:
-        """Return whether all local captures of the topic have committed a gossiped message, after a brief wait."""
-        with trio.move_on_after(_COPY_WAIT_S):
-            while not all(each.recorder.has(message_id) for each in self._capturing(topic)):  # noqa: ASYNC110  (rare)
-                await trio.sleep(_POLL_S)
-            return True
-        return False
 
     # Serving history
 

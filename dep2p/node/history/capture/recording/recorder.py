@@ -193,10 +193,6 @@ class Recorder:
             self._dropped(messages, f"the store has not answered for {_STALLED_S:g} s")
         self._bytes -= size
 
-    def has(self, message_id: bytes) -> bool:
-        """Return whether a message has recently come by pub/sub and is committed."""
-        return message_id in self._recent_ids
-
     # From their authors
 
     async def store(self, messages: Sequence[RpcMessage]) -> dict[bytes, Dep2pError]:
