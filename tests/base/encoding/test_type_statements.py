@@ -163,3 +163,23 @@ def test_a_lazily_imported_type_is_loaded_for_a_handler():
     assert argument_of(by_id)(request).int == 0
     with pytest.raises(TypeError, match=r"cannot be decoded to <class 'fractions\.Fraction'>"):
         argument_of(by_share)
+
+
+@pytest.mark.parametrize("constraint", [Field(max_length=4), Meta(max_length=4)], ids=["pydantic", "msgspec"])
+@pytest.mark.parametrize(("kind", "good", "quoted"), [(str, '"a"', '"abc"'), (bytes, b'"YQ"', b'"YWJj"')])
+async def test_a_constraint_refuses_text_or_bytes_and_never_alters_them(autojump_clock, constraint, kind, good, quoted):
+    type Short = Annotated[kind, constraint]
+
+    async with open_nodes(1) as (node,):
+        node.on_request("take")(annotated(value=Short))
+
+        @node.on_request("echo")
+        async def echo(value: kind):
+            return value
+
+        assert (await node.request(node.peer_id, "take", good)).decode() == repr(good)
+        assert await node.request(node.peer_id, "echo", good, response_type=Short) == good
+        with pytest.raises(InvalidBodyError, match="4"):
+            await node.request(node.peer_id, "take", quoted)
+        with pytest.raises(InvalidBodyError, match="4"):
+            await node.request(node.peer_id, "echo", quoted, response_type=Short)
