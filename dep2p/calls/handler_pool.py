@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 import anyio
 import anyio.abc
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.calls.topics import BaseSubscription, MessageHold, MessageLeft, TopicFailure
 from dep2p.topic_types import OrderBy, TopicMessage
 

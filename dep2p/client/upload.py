@@ -5,7 +5,7 @@ from typing import Final
 
 import anyio
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.control.encoding import encode_item
 
 _PENDING_BYTES_MAX: Final = 262_144

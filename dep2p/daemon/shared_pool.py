@@ -2,7 +2,7 @@
 
 import trio
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.protocols.fairness.shares import MemberShares
 
 Holder = object

@@ -19,7 +19,7 @@ from contextlib import asynccontextmanager
 
 import trio
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 
 _CHUNK_BYTES = 65_536
 _QUEUE_CHUNKS_MAX = 64

@@ -9,7 +9,7 @@ import anyio
 from msgspec.json import encode
 from msgspec.structs import replace
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.base.seams import entropy
 from dep2p.calls.queues.batch_room import BatchRoom
 from dep2p.client.queues.calls import BrokerCalls, is_malformed, queue_path

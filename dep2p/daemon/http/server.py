@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import trio
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.base.system.sockets import UNIX_FAMILY, peer_process
 from dep2p.daemon.asgi import ASGIApp
 from dep2p.daemon.bounds import ControlBounds

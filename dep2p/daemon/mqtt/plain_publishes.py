@@ -5,7 +5,7 @@ from collections.abc import Mapping
 
 import trio
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.calls.topics import TO_ANYONE
 from dep2p.daemon.mqtt.uplink_patience import UplinkPatience
 from dep2p.gossipsub.headers import MessageHeaders

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.errors import Dep2pError, PeerNotFoundError
 from dep2p.errors.outside_text import one_line
 from dep2p.host.counters import Counters

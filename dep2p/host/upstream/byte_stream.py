@@ -14,8 +14,8 @@ import trio
 from libp2p.stream_muxer.exceptions import MuxedStreamEOF
 lazy from libp2p.abc import IMuxedStream
 
-from dep2p.base.concurrency.flag import Flag
 from dep2p.base.concurrency.stall import run_while_moving
+from dep2p.base.flag import Flag
 from dep2p.errors import LocalProtocolError, StreamClosedError
 from dep2p.host.interface import Connection, EndCallback, MuxedConnection, ReceiveCallback
 from dep2p.host.resources.host_scopes import STREAM_BYTES

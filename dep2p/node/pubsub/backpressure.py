@@ -12,7 +12,7 @@ from typing import Final
 
 import trio
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.gossipsub.effects import Lane, Send
 from dep2p.gossipsub.params import RPC_OVERHEAD_BYTES
 from dep2p.gossipsub.router import Router

@@ -6,7 +6,7 @@ from typing import Final
 
 import trio
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.node.pubsub.service import PubSub
 from dep2p.node.realm.membership import Membership
 from dep2p.protocols.timing.backoff import Backoff

@@ -29,8 +29,8 @@ from typing import Final
 
 import trio
 
-from dep2p.base.concurrency.flag import Flag
 from dep2p.base.encoding.length_prefixed import LengthPrefixedDecoder, encode_length_prefixed
+from dep2p.base.flag import Flag
 from dep2p.base.topic_patterns import matches
 from dep2p.errors import Dep2pError, HandlerError, RateLimitedError
 from dep2p.gossipsub.missed import Heard

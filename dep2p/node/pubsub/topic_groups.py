@@ -8,7 +8,7 @@ from typing import Final
 
 import trio
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.errors import Dep2pError
 from dep2p.host.interface import Host
 from dep2p.node.pubsub.logged import mark_of

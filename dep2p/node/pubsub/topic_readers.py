@@ -12,7 +12,7 @@ from typing import Final
 
 import trio
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.host.interface import is_tunnelled
 from dep2p.node.messaging.service import Messaging
 from dep2p.node.pubsub.announced_topics import AnnouncedTopics

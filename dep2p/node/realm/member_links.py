@@ -9,7 +9,7 @@ from typing import Final, Protocol
 
 import trio
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.base.limits import Limits
 from dep2p.errors import (
     Dep2pError,

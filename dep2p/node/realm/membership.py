@@ -37,7 +37,7 @@ from typing import Final
 import trio
 from msgspec import Struct
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.base.limits import Limits
 from dep2p.base.seams import entropy, time
 from dep2p.calls.credentials import Realm

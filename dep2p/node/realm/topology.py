@@ -10,7 +10,7 @@ from typing import Final
 import trio
 from cachetools import FIFOCache
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.errors import PeerNotFoundError
 from dep2p.host.connection_interest import ConnectionInterest
 from dep2p.host.interface import RELAY_INTEREST, Connection, Host, with_round_trips

@@ -24,7 +24,7 @@ import trio
 from msgspec import Struct
 
 from dep2p.base.concurrency.deadline_heap import DueTimes
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.base.limits import Limits
 from dep2p.errors import (
     AccessDeniedError,

@@ -8,7 +8,7 @@ from typing import Final, Protocol
 import msgspec
 import trio
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.base.seams import threads
 from dep2p.errors import TraceError, TraceRunningError
 from dep2p.node.tracing.file_reader import TraceFileReader, WriterState

@@ -6,7 +6,7 @@ from typing import Final
 
 import trio
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.base.sole_reader import SoleReader
 from dep2p.node.realm.interface import MemberEvent
 from dep2p.protocols.realm.member_table import RealmMember

@@ -8,7 +8,7 @@ from typing import Final
 
 import trio
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.base.seams import entropy
 from dep2p.errors import Dep2pError, HandlerError, QueueFullError, StoreError, StoreFullError
 from dep2p.node.delivery.receipts import Receipt

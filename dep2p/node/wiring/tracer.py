@@ -12,8 +12,8 @@ import trio
 from msgspec import Struct
 
 from dep2p._version import __version__
-from dep2p.base.concurrency.flag import Flag
 from dep2p.base.files.home_paths import home_path
+from dep2p.base.flag import Flag
 from dep2p.base.limits import Limits
 from dep2p.base.seams import threads, time
 from dep2p.calls.credentials import RealmChoice

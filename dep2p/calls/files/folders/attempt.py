@@ -7,7 +7,7 @@ from typing import Final, Never
 import anyio
 
 from dep2p.base.concurrency.exception_groups import first_error
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.base.seams import time
 from dep2p.calls.files.attempt import TransferCourse
 from dep2p.calls.files.folders.pages import FolderPages

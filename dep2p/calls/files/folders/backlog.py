@@ -20,8 +20,8 @@ from typing import Final, NamedTuple
 import anyio
 from anyio.to_thread import run_sync
 
-from dep2p.base.concurrency.flag import Flag
 from dep2p.base.files.formats import UNREAD_FOLDERS, LaterReleaseError
+from dep2p.base.flag import Flag
 from dep2p.base.system.files import NO_FOLLOW, NO_WAIT, read_at
 from dep2p.calls.files.transfer import FileTransfer
 from dep2p.calls.files.unread_lists import (

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import trio
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.errors import Dep2pError
 from dep2p.node.queues.consumer import Consumer
 from dep2p.node.queues.types import MessageDelivery

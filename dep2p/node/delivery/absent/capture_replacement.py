@@ -17,7 +17,7 @@ from typing import Final
 import trio
 from msgspec import Struct, msgpack
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.base.topic_patterns import includes
 from dep2p.node.delivery.absent.backfill import Backfill, waiting_record
 from dep2p.node.delivery.absent.member_replacement import HeirClaim, MemberReplacement

@@ -14,7 +14,7 @@ from weakref import WeakValueDictionary
 import trio
 from msgspec import msgpack
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.base.topic_patterns import matches
 from dep2p.node.delivery.absent.backfill import Backfill
 from dep2p.node.delivery.lane_choice.reader_lanes import ReaderLanes

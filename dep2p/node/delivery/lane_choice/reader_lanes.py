@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 
 import trio
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.node.delivery.lane_choice.client_lanes import ClientLanes
 from dep2p.node.delivery.log.message_log import MessageLog
 from dep2p.node.delivery.readers.known import KnownReaders

@@ -13,7 +13,7 @@ from typing import Final
 import trio
 from msgspec import Struct, msgpack
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.base.token_bucket import TokenBucket
 from dep2p.control.losses import ACCEPTED_MESSAGES
 from dep2p.node.delivery.receipts import Receipt

@@ -16,7 +16,7 @@ from typing import Final
 import trio
 from msgspec import Struct, msgpack, structs
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.base.limits import delivery_age_s
 from dep2p.errors import ProtocolError
 from dep2p.identity import verify

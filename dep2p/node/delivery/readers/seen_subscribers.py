@@ -6,7 +6,7 @@ from typing import Final
 import trio
 from msgspec import Struct, msgpack
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.host.interface import Connection
 from dep2p.node.delivery.context import DeliveryContext
 from dep2p.node.delivery.readers.known import KnownReaders

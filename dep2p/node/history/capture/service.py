@@ -17,8 +17,8 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from dep2p.base.concurrency.contained import run_contained
-from dep2p.base.concurrency.flag import Flag
 from dep2p.base.concurrency.shared_nursery import shared_nursery
+from dep2p.base.flag import Flag
 from dep2p.base.limits import Limits
 from dep2p.base.topic_patterns import has_wildcard, includes, matcher, matches, pattern_tokens
 from dep2p.errors import (

@@ -16,7 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dep2p.base.callbacks import ignore
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.errors import Dep2pError, QueueConsumerClosedError, QueueNotFoundError, StreamClosedError
 from dep2p.node.queues.client_metrics import Handovers
 from dep2p.node.queues.consumer import BATCH_ITEMS, Consumer

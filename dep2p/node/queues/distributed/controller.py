@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from dep2p.base.concurrency.contained import run_contained
 from dep2p.base.concurrency.exception_groups import first_error
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.errors import (
     ChannelNotFoundError,
     Dep2pError,

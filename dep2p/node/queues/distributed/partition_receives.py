@@ -11,7 +11,7 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.errors import Dep2pError
 from dep2p.node.queues.remote.abandoned_receives import Ask, Receivings, Start
 from dep2p.node.queues.remote.call_watch import CallWatch

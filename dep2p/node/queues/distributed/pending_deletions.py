@@ -7,7 +7,7 @@ from typing import Final
 
 import trio
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.errors import ChannelNotFoundError, Dep2pError, QueueNotFoundError
 from dep2p.node.queues.broker.engine import QueueEngine
 from dep2p.node.queues.broker.ownership import StoreOwnership

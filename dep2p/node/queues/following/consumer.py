@@ -31,7 +31,7 @@ from functools import partial
 import trio
 
 from dep2p.base.concurrency.contained import run_contained
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.errors import ChannelNotFoundError, Dep2pError, QueueAccessError, QueueConsumerClosedError, StreamClosedError
 from dep2p.node.queues.consumer import BATCH_ITEMS, Consumer
 from dep2p.node.queues.following.locator import RETRY_S, ChannelHome, ChannelLocator

@@ -8,7 +8,7 @@ from typing import Final
 import trio
 from cachetools import FIFOCache
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.errors import (
     Dep2pError,
     ErrorCode,

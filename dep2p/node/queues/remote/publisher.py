@@ -12,8 +12,8 @@ from msgspec import Struct
 from dep2p.base.concurrency.call_lines import CallLines
 from dep2p.base.concurrency.deadlines import DeadlineTimer
 from dep2p.base.concurrency.exception_groups import open_nursery_unwrapped
-from dep2p.base.concurrency.flag import Flag
 from dep2p.base.concurrency.latch import Latch
+from dep2p.base.flag import Flag
 from dep2p.base.limits import Limits
 from dep2p.errors import (
     ChannelNotFoundError,

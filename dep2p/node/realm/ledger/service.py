@@ -28,8 +28,8 @@ from typing import Final, Protocol
 
 import trio
 
-from dep2p.base.concurrency.flag import Flag
 from dep2p.base.files.presence import exists
+from dep2p.base.flag import Flag
 from dep2p.base.limits import Limits, limits_in_force
 from dep2p.base.seams import threads
 from dep2p.calls.credentials import Realm

@@ -14,7 +14,7 @@ from typing import Final
 import trio
 from msgspec import Struct
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.base.token_bucket import TokenBucket
 from dep2p.errors import (
     Dep2pError,

@@ -7,7 +7,7 @@ from typing import Final
 import trio
 from msgspec import Struct, field
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.base.topic_patterns import has_wildcard, matcher
 from dep2p.errors import StoreError
 from dep2p.node.history.capture.envelope import captured_envelope, describe

@@ -21,7 +21,7 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 from dep2p.base.topic_patterns import matcher
 from dep2p.errors import Dep2pError, PeerNotFoundError, ProtocolError, StoreError
 from dep2p.errors.outside_text import one_line

@@ -3,7 +3,7 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from dep2p.base.concurrency.flag import Flag
+from dep2p.base.flag import Flag
 
 
 @pytest.mark.parametrize("event", [trio.Event, anyio.Event])
