@@ -1,7 +1,7 @@
 """The column ``error`` of an outbox's rows: why a row is not published. Only this module knows its text.
 
 The column also holds the state of a row that waits, and for a shard the publisher id of its first batch. Those have no
-columns of their own, because the table is the app's: a relay may lack the right to alter it, and a relay of 0.15.0 may
+columns of their own, because the table is the app's: a relay may lack the right to alter it, and a relay of 0.16.0 may
 take it over at any time. That relay reads and writes only this text, so a second place would be outdated after its
 turn, and a batch that goes again under a wrong id is published twice.
 """

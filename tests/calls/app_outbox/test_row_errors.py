@@ -1,4 +1,4 @@
-"""Relays of 0.15.0 share an outbox's table, so the column ``error`` keeps their texts."""
+"""Relays of 0.16.0 share an outbox's table, so the column ``error`` keeps their texts."""
 
 from dep2p.calls.app_outbox.away_shards import AwayShard, OutboxRefusal
 from dep2p.calls.app_outbox.row_errors import decode_wait, encode_refusal, encode_wait
