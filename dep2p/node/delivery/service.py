@@ -55,7 +55,7 @@ from dep2p.protocols.wire.payload import HeaderEncoder, check_body, check_name
 from dep2p.storage.delivery_store import OVERHEAD_BYTES
 from dep2p.topic_types import Acknowledgement
 from dep2p.types import PeerId, RealmId, Rng
-lazy from dep2p.node.delivery.migrations.old_publishes import as_record
+lazy from dep2p.node.delivery.old_publishes import as_record
 lazy from dep2p.node.delivery.trace_events import TracedStatuses, member_backlogs
 
 _IDLE_CHECK_S: Final = 60.0

@@ -41,7 +41,7 @@ def number(rng: random.Random) -> int:
 
 def hostile_ack(rng: random.Random) -> bytes:
     ranges = [(number(rng), number(rng)) for _ in range(rng.randrange(4))]
-    rejected = [(number(rng), "why" * rng.randrange(90)) for _ in range(rng.randrange(3))]
+    rejected = [(number(rng), handler_failure("why" * rng.randrange(90))) for _ in range(rng.randrange(3))]
     frame = encode_ack(Ack(number(rng), ranges, rejected))
     if rng.random() < 0.2:
         payload = bytearray(frame[12:])

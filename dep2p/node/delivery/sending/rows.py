@@ -11,7 +11,7 @@ from dep2p.node.delivery.receipts import Receipt
 from dep2p.protocols.delivery.lanes import split_key
 from dep2p.protocols.delivery.records import decode_topic_record
 from dep2p.storage.delivery_store import DEFAULT_TTL, OutboxRow
-lazy from dep2p.node.delivery.migrations.old_publishes import as_record
+lazy from dep2p.node.delivery.old_publishes import as_record
 
 _TTL_MAX_S: Final = 1e12
 """The setting may be infinite, which the column cannot hold."""
