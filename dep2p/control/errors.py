@@ -327,8 +327,7 @@ def error_from_problem(problem: Mapping[str, object], status: int = 0) -> Dep2pE
     if kind is NotMemberError and problem.get("cause") == _NODE_REMOVED:
         return own_removal(text)
     if kind is NotMemberError:
-        # A daemon of 0.15.0 tells of a removal only in words.
-        return not_member(text, is_removal=problem.get("is_removal", "was removed from the realm" in text) is True)
+        return not_member(text, is_removal=problem.get("is_removal") is True)
     if kind is SessionClosedError and problem.get("has_failed") is True:
         return SessionFailedError(text)
     if kind is ProtocolError and problem.get("cause") == _ARGUMENT_REFUSED:

@@ -234,7 +234,7 @@ def test_status_and_doctor_say_why_a_realm_has_no_members(cli: Callable[..., Any
     problem = "no realm handshake with 12D3KooWx: the peer takes no handshakes; it is tried again in 40 s"
     for name in ("status", "realms"):
         realms = fake.answers[name]["realms"] if name == "status" else fake.answers[name]
-        realms[0]["problems"] = [problem]
+        realms[0] |= {"problems": [problem], "problem_kinds": ["other"]}
     fake.answers["members"] = []
     assert f"Problem   realm team: {problem}" in cli("status").out
     checks = [check for check in cli("doctor", "--json").json["checks"] if check["check"] == "realm team"]

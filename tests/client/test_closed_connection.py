@@ -37,11 +37,11 @@ def test_a_removal_is_told_by_a_field(error):
         assert (type(arrived), arrived.is_removal) == (type(error), error.is_removal)
 
 
-def test_a_removal_is_known_by_its_words_only_from_a_daemon_without_that_field():
+def test_a_removal_is_known_by_its_field_and_never_by_its_words():
     problem = problem_of(NotMemberError("ann was removed from the realm 'team'"))
     assert not error_from_problem(problem).is_removal
     del problem["is_removal"]
-    assert error_from_problem(problem).is_removal
+    assert not error_from_problem(problem).is_removal
 
 
 def test_a_command_reports_the_removal_of_its_own_node():
