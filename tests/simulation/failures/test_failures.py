@@ -16,7 +16,7 @@ def no_tracebacks():
     logging.disable(logging.NOTSET)
 
 
-@pytest.mark.long_except(*map(str, range(7)))
+@pytest.mark.long_except(*map(str, range(6)), "27")  # one seed for each kind of reader
 @pytest.mark.parametrize("seed", range(70))
 def test_good_messages_are_handled_in_time_and_the_newest_last(seed):
     assert simulate_failures(failure_plan_of(seed)) == []
