@@ -15,6 +15,7 @@ def is_alias(hint: object) -> bool:
 def spelled_out(hint: object) -> Any:
     """Return a hint as it would be written without such names. Within a recursive one, its own name stays.
 
+    So does one whose value has a name in quotes, such as pydantic's ``JsonValue``: only it knows that name's module.
     The fields of a class are left to the library that decodes it. Raises `WrongTypeError`.
     """
     return _spelled_out(hint, {}, ())
@@ -49,6 +50,8 @@ def _value_of(alias: TypeAliasType, arguments: tuple[object, ...], enclosing: tu
             f"the type {alias} cannot be evaluated ({error}): import or define what it names before its first use, and "
             "not under TYPE_CHECKING"
         ) from None
+    if _has_quoted_name(value):
+        return alias[arguments] if arguments else alias
     parameters: tuple[Any, ...] = alias.__type_params__
     if any(type(each) is typing.TypeVarTuple for each in parameters):  # noqa: TID251
         return _spelled_out(value[arguments] if arguments else value, {}, enclosing)
@@ -60,3 +63,9 @@ def _value_of(alias: TypeAliasType, arguments: tuple[object, ...], enclosing: tu
         if each.has_default():
             bound[each] = _spelled_out(each.__default__, bound, enclosing)
     return _spelled_out(value, bound, enclosing)
+
+
+def _has_quoted_name(hint: object) -> bool:
+    origin, arguments = get_origin(hint), get_args(hint)
+    types = () if origin is Literal else arguments[:1] if origin is Annotated else arguments
+    return isinstance(hint, str | typing.ForwardRef) or any(map(_has_quoted_name, types))

@@ -7,7 +7,7 @@ lazy from uuid import UUID
 
 import pytest
 from msgspec import Meta
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, JsonValue
 
 from dep2p import InvalidBodyError, Request, Response, decode_body
 from dep2p.base.encoding.typed_handlers import answer_encoder_of, argument_of
@@ -83,6 +83,7 @@ SAME = [
     (Request[Cents], Request[Positive], -5, "InvalidBodyError"),
     (Request[Image], Request[bytes], b"\x89PNG", repr(b"\x89PNG")),
     (Asked[Event], Request[Paid | Refunded], Paid(), "Paid(kind='paid')"),
+    (dict[str, JsonValue], dict[str, Any], {"a": [1]}, "{'a': [1]}"),
     (Whole, Request, 5, "b'5'"),
     (Anything, Any, 5, "b'5'"),
 ]
