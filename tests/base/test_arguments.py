@@ -173,3 +173,18 @@ def test_what_hot_methods_call_themselves() -> None:
     check_text("a", "it")
     with pytest.raises(TypeError, match="the peer must be text"):
         check_text(b"a", "the peer")
+
+
+def test_an_annotation_in_quotes_is_checked_unless_that_would_load_a_lazy_name() -> None:
+    module = {"checks_arguments": checks_arguments, "Sequence": Sequence}  # pytest would load a lazy name of this file
+    exec(
+        "lazy from wave import Wave_read\n"
+        "@checks_arguments\n"
+        "class Quoted:\n"
+        "    def take(self, names: 'Sequence[str]', wave: 'Wave_read'): ...",
+        module,
+    )
+    module["Quoted"]().take(["ann"], 5)
+    assert type(module["Wave_read"]).__name__ == "lazy_import"
+    with pytest.raises(WrongTypeError, match="names"):
+        module["Quoted"]().take("ann", 5)
