@@ -67,7 +67,7 @@ async def test_a_restored_receiver_takes_new_messages(pair):
 
 
 async def test_a_stored_message_without_a_handler_does_not_hold_up_new_ones(pair, monkeypatch):
-    monkeypatch.setattr("dep2p.node.delivery.receiving.receive_link._SIGN_OF_LIFE_S", 0.01)
+    monkeypatch.setattr("dep2p.node.delivery.receiving.acknowledger._SIGN_OF_LIFE_S", 0.01)
     ann, bob = pair
     async with ann.running() as a:
         await accept(a, bob, b"waits", name="later")
@@ -81,7 +81,7 @@ async def test_a_stored_message_without_a_handler_does_not_hold_up_new_ones(pair
 
 
 async def test_a_handler_that_outlasts_the_restart_of_its_sender_runs_once(pair, monkeypatch):
-    monkeypatch.setattr("dep2p.node.delivery.receiving.receive_link._SIGN_OF_LIFE_S", 0.01)
+    monkeypatch.setattr("dep2p.node.delivery.receiving.acknowledger._SIGN_OF_LIFE_S", 0.01)
     ann, bob = pair
     may_return = trio.Event()
     async with bob.running() as b:
