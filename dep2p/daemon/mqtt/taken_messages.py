@@ -117,6 +117,8 @@ class TakenMessages:
             self._by_id.pop(message_id, None)
         if message_id in self._by_id:
             arrival.refusal = self._by_id[message_id]
+            if arrival.refusal is BACKLOG_FULL and message_id not in self._refused_at:  # gossip's copy had no place
+                self.refuse(arrival)
             return False
         self.remember(message_id, None)
         return True
