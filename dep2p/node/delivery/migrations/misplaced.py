@@ -14,7 +14,8 @@ from dep2p.protocols.delivery.lanes import CLIENT_LANE, MAIN_LANE, TOPIC_LANES
 from dep2p.protocols.delivery.late_readers import MisplacedPublishes
 from dep2p.protocols.delivery.records import decode_topic_record
 
-_DONE_NOTE: Final = "sends apart"
+_DONE_NOTE: Final = "publishes apart"
+"""Releases up to 0.16.0 wrote "sends apart", which does not count: they left the publishes of 0.4.0 in place."""
 _MOVING_NOTE: Final = "misplaced "
 
 
@@ -25,7 +26,8 @@ def move_misplaced(log: MessageLog, backfill: Backfill) -> None:
     """
     context = log.context
     for lane in [each for each in log.lanes.values() if each.lane == MAIN_LANE]:
-        if _DONE_NOTE not in context.notes and lane.backlog and lane.last_topic_number:
+        is_begun = _DONE_NOTE in context.notes or _MOVING_NOTE + lane.key in context.notes
+        if not is_begun and lane.backlog and lane.last_topic_number:
             context.note(_MOVING_NOTE + lane.key, b"%d" % lane.core.next_number)
             for number in (CLIENT_LANE, TOPIC_LANES[0]):
                 backfill.plan(lane, log.lane(lane.peer, number), MisplacedPublishes())

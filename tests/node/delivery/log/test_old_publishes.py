@@ -20,7 +20,8 @@ def store_as_0_4(path, realm, peer, now_us):
     store = SqliteDeliveryStore(path)
     added = [OutboxRow(realm, peer, number, now_us, *single_form(number)) for number in (2, 3)]
     lost = LostMessage(peer, 1, now_us, now_us, *single_form(1), "expired", "too old", False)
-    windows, notes = {(realm, peer): SendWindowRow(b"0.4.0...", 4)}, {(realm, "sends apart"): None}
+    windows = {(realm, peer): SendWindowRow(b"0.4.0...", 4)}
+    notes = {(realm, "sends apart"): b"", (realm, "publishes apart"): None}  # as after a run of 0.16.0
     store.commit(DeliveryBatch(added, lost=[(realm, lost)], windows=windows, notes=notes))
     store.close()
 
@@ -46,6 +47,8 @@ def test_they_arrive_in_order_and_a_lost_one_can_be_replayed(tmp_path, monkeypat
             pass
         found = await trio.to_thread.run_sync(stored, path, realm)
         assert [bool(each.head) for each in found] == [not is_converted] * 2
+        is_among_sends = [each.peer == fleet.hub.peer_id for each in found]
+        assert is_among_sends == [not is_converted] * 2, "in that lane, a new publish could overtake them"
         async with fleet.hub.subscribe("a") as messages, fleet.running("author") as author:
             assert await read(messages) == [b"2", b"3"]
             assert await author.outbox.replay() == 1

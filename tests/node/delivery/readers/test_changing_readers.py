@@ -209,7 +209,7 @@ async def test_publishes_that_an_earlier_release_left_behind_a_waiting_send_move
         await site.send(peer, "unserved", b"", reliable=True, ttl_s=WEEK_S)
         with without_holder(site), patch.object(delivery.log, "lane_of_topic", return_value=delivery.log.lane(peer, 0)):
             await publish(site, numbers(5))
-        delivery.context.note("sends apart", None)
+        delivery.context.note("publishes apart", None)
     async with fleet.running("site") as site:
         await publish(site, [b"5"])
         assert site.delivery().log.lane(peer, 0).backlog == 1
