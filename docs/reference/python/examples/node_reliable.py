@@ -2,12 +2,12 @@
 
 Shows: Node.send, Node.outbox, Outbox.statuses, Outbox.listing, Outbox.flush, Outbox.drop, Outbox.replay,
 Outbox.forget_lost, Receipt.wait, Receipt.id, Receipt.has_ended, Node.on_notify, Receipt, DeliveryState,
-DeliveryStatus, OutboxList, OutboxMessage, SendOptions, DeliveryExpiredError
+DeliveryStatus, OutboxList, OutboxMessage, OutcomeCode, SendOptions, DeliveryExpiredError
 """
 
 import trio
 
-from dep2p import DeliveryExpiredError, DeliveryStatus, Notification
+from dep2p import DeliveryExpiredError, DeliveryStatus, Notification, OutcomeCode
 from dep2p.testing import open_nodes
 
 
@@ -21,6 +21,7 @@ async def main() -> None:
         async with bob.outbox.statuses() as statuses:
             receipt = await bob.send(ann.peer_id, "orders", b"7", reliable=True, ttl_s=3600)
             await receipt.wait()  # ann's handler has returned; raises DeliveryFailedError when it did not
+            print(receipt.code is OutcomeCode.HANDLED)  # True
             first = await anext(statuses)
             if isinstance(first, DeliveryStatus):
                 print(first.id == receipt.id, receipt.has_ended)  # True True
