@@ -1,5 +1,6 @@
 """`dep2p.base.arguments`: a value of a wrong type fails in its caller's call, and the error says what to give."""
 
+import contextlib
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -175,16 +176,17 @@ def test_what_hot_methods_call_themselves() -> None:
         check_text(b"a", "the peer")
 
 
-def test_an_annotation_in_quotes_is_checked_unless_that_would_load_a_lazy_name() -> None:
-    module = {"checks_arguments": checks_arguments, "Sequence": Sequence}  # pytest would load a lazy name of this file
-    exec(
-        "lazy from wave import Wave_read\n"
-        "@checks_arguments\n"
-        "class Quoted:\n"
-        "    def take(self, names: 'Sequence[str]', wave: 'Wave_read'): ...",
-        module,
-    )
-    module["Quoted"]().take(["ann"], 5)
-    assert type(module["Wave_read"]).__name__ == "lazy_import"
-    with pytest.raises(WrongTypeError, match="names"):
-        module["Quoted"]().take("ann", 5)
+@pytest.mark.parametrize(
+    ("head", "hint", "is_checked"),
+    [
+        ("", "Sequence['str']", True),
+        ("from __future__ import annotations", "Sequence[str]", True),
+        ("lazy from wave import Wave_read", "'Wave_read'", False),
+        ("from wave import Wave_read", "'Wave_read'", False),  # Python binds a lazy name at once if it is loaded
+    ],
+)
+def test_only_an_annotation_that_is_all_in_quotes_has_no_check(head, hint, is_checked) -> None:
+    module = {"checks_arguments": checks_arguments, "Sequence": Sequence}
+    exec(f"{head}\n@checks_arguments\nclass Taker:\n    def take(self, names: {hint}): ...", module)
+    with pytest.raises(WrongTypeError, match="names") if is_checked else contextlib.nullcontext():
+        module["Taker"]().take("ann")
