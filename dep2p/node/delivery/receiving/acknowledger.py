@@ -4,6 +4,7 @@ Invariant: a sender hears of a result only when a crash here cannot undo it. Eit
 or the message is *kept*: it is with a reader that has committed it and recognises a repetition.
 """
 
+import weakref
 from typing import Final, Protocol
 
 import trio
@@ -69,7 +70,8 @@ class LinkAcknowledger:
         self.says_received: bool = False
         """Whether a message has arrived that has no result yet, and whose arrival has not been reported."""
         self._context = context
-        self._owner = owner
+        self._owner: AcknowledgedLink = weakref.proxy(owner)
+        """Weak, or a cycle would keep an ended connection in memory. So a deferred call must go through the link."""
         self._is_durable = context.journal.is_durable
         self._ack_items = _DURABLE_ACK_ITEMS if self._is_durable else ACK_ITEMS
         self._reported_s = self._looked_s = 0.0
