@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-lazy from dep2p import sync
-lazy from dep2p.client import Client
-lazy from dep2p.testing.memory_realm import MemoryRealm
+if TYPE_CHECKING:  # not `lazy import`: pytest reads each name of a plugin, which would load them
+    from dep2p import sync
+    from dep2p.client import Client
+    from dep2p.testing.memory_realm import MemoryRealm
 
 if TYPE_CHECKING or find_spec("pytest_asyncio") is None:
     from pytest import fixture as async_fixture
@@ -23,6 +24,8 @@ else:  # its default mode ignores plain fixtures
 @pytest.fixture
 def dep2p_realm() -> Iterator["MemoryRealm"]:
     """A new realm in memory. Its methods client() and sync_client() add members."""
+    from dep2p.testing.memory_realm import MemoryRealm
+
     realm = MemoryRealm()
     yield realm
     realm.close()
