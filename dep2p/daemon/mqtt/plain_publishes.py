@@ -6,7 +6,6 @@ from collections.abc import Mapping
 import trio
 
 from dep2p.base.flag import Flag
-from dep2p.calls.topics import TO_ANYONE
 from dep2p.daemon.mqtt.uplink_patience import UplinkPatience
 from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.node.pubsub.service import PubSub
@@ -53,7 +52,7 @@ class PlainPublishes:
     async def _send(self, batch: _Batch) -> Mapping[int, Exception]:
         self._until_s = trio.current_time() + linger_s(len(batch[0]))
         with self.patience.for_bodies(batch[1]):
-            return await self._pubsub.publish_batch(*batch, TO_ANYONE, self._origin)
+            return await self._pubsub.publish_batch(*batch, on_no_peers="ok", origin=self._origin)
 
     async def flush(self) -> None:
         """Publish what was collected. Call it before any other kind of publish."""

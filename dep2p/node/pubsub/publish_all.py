@@ -10,7 +10,7 @@ from dep2p.topic_types import PublishedMany, PublishResult
 class PublishesToTopics(Protocol):
     """The pub/sub of one network."""
 
-    def publish(
+    def publish_with(
         self, topic: str, body: bytes, headers: Mapping[str, object] | None, options: PublishOptions, /
     ) -> Awaitable[PublishResult]: ...
 
@@ -55,5 +55,5 @@ async def publish_all(
     """Publish messages in order. Raises what `publish` and ``messages`` raise."""
     tally = PublishTally()
     async for body in messages:
-        tally.add(body, await pubsub.publish(topic, body, headers, options))
+        tally.add(body, await pubsub.publish_with(topic, body, headers, options))
     return tally.total()

@@ -28,7 +28,7 @@ from dep2p.base.arguments import as_bytes, check_text
 from dep2p.base.concurrency.call_lines import CallLines, PlaceInLine
 from dep2p.base.limits import Limits
 from dep2p.base.topic_patterns import pattern_tokens
-from dep2p.calls.topics import TO_SUBSCRIBERS, PublishOptions, ReaderOptions
+from dep2p.calls.topics import PublishOptions, ReaderOptions
 from dep2p.errors import (
     Dep2pError,
     NoPeersSubscribedError,
@@ -65,6 +65,7 @@ from dep2p.node.pubsub.types import DeclaredReaders, DistantReaders, GroupReader
 from dep2p.node.pubsub.validation import IN_VALIDATOR, Validation
 from dep2p.node.tracing.event_log import TraceLog
 from dep2p.topic_types import (
+    OnNoPeers,
     PublishResult,
     TopicMessage,
 )
@@ -305,8 +306,21 @@ class PubSub:
         self,
         topic: str,
         body: bytes,
+        *,
+        wait: bool = True,
+        on_no_peers: OnNoPeers = "error",
+        origin: object | None = None,
         headers: Mapping[str, object] | None = None,
-        options: PublishOptions = TO_SUBSCRIBERS,
+    ) -> PublishResult:
+        """Do `publish_with`, with the options by name."""
+        return await self.publish_with(topic, body, headers, PublishOptions(wait, on_no_peers), origin)
+
+    async def publish_with(
+        self,
+        topic: str,
+        body: bytes,
+        headers: Mapping[str, object] | None,
+        options: PublishOptions,
         origin: object | None = None,
     ) -> PublishResult:
         """See :meth:`dep2p.node.pubsub.topic.Topic.publish`; the topic need not be joined.
@@ -459,12 +473,13 @@ class PubSub:
         topics: Sequence[str],
         bodies: Sequence[bytes],
         headers: Sequence[MessageHeaders],
-        options: PublishOptions = TO_SUBSCRIBERS,
+        *,
+        on_no_peers: OnNoPeers = "error",
         origin: object | None = None,
     ) -> dict[int, Dep2pError | ValueError]:
         """`publish` each message in order, and return the errors by index. One that fails does not stop the others."""
         failed: dict[int, Dep2pError | ValueError] = {}
-        publishing, end = self._publishing, 0
+        publishing, options, end = self._publishing, PublishOptions(on_no_peers=on_no_peers), 0
         while (start := end) < len(topics):
             topic, end = topics[start], start + 1
             if end < len(topics) and self._router.publisher.run_end(topics, start, end + 1) > end:
@@ -479,7 +494,7 @@ class PubSub:
                         continue
             for index in range(start, end):
                 try:
-                    await self.publish(topics[index], bodies[index], headers[index], options, origin)
+                    await self.publish_with(topics[index], bodies[index], headers[index], options, origin)
                 except (Dep2pError, ValueError) as error:
                     failed[index] = error.with_traceback(None)
         return failed

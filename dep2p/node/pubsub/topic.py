@@ -86,7 +86,7 @@ class TopicNetwork(Protocol):
     def reliable(self) -> ReliableTopics | None: ...
     @property
     def validators(self) -> Validation: ...
-    def publish(
+    def publish_with(
         self, topic: str, body: bytes, headers: Headers | None, options: PublishOptions, origin: object | None
     ) -> Awaitable[PublishResult]: ...
     def peers(self, topic: str) -> list[PeerId]: ...
@@ -276,7 +276,7 @@ class Topic(BaseTopic[Subscription, ReliablePublish]):
     def _publish(self, body: bytes, headers: Headers | None, options: PublishOptions) -> Awaitable[PublishResult]:
         if self._has_left or self._state.is_over:  # inlined, since it runs for every message
             self._check()
-        return self._pubsub.publish(self._state.name, body, headers, options, self)
+        return self._pubsub.publish_with(self._state.name, body, headers, options, self)
 
     async def _publish_reliably(
         self, body: bytes, wait: bool, headers: Headers | None, by: Acknowledgement

@@ -14,7 +14,7 @@ from dep2p.base.concurrency.contained import run_contained
 from dep2p.base.concurrency.shared_nursery import shared_nursery
 from dep2p.base.limits import Limits
 from dep2p.base.topic_patterns import has_wildcard, pattern_tokens
-from dep2p.calls.topics import TO_ANYONE, ReaderOptions
+from dep2p.calls.topics import ReaderOptions
 from dep2p.errors import Dep2pError, HandlerError, NotInRealmError, PeerNotFoundError
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders
 from dep2p.gossipsub.rpc import RpcMessage
@@ -223,7 +223,7 @@ class RetainedValues:
         """
 
         def send_plainly(stamped: MessageHeaders) -> Awaitable[PublishResult]:
-            return self._pubsub.publish(topic, body, stamped, TO_ANYONE)
+            return self._pubsub.publish(topic, body, on_no_peers="ok", headers=stamped)
 
         checked = NO_HEADERS if headers is None else self._pubsub.checked_headers(headers)
         write = ValueWrite(self._keepers, topic, body, checked, expiry_s, send_plainly)

@@ -20,7 +20,6 @@ from dep2p import (
     SealedNames,
 )
 from dep2p.base.seams import time
-from dep2p.calls.topics import TO_ANYONE
 from dep2p.gossipsub.headers import OwnHeader, message_headers
 from dep2p.node.history.retained import table, writing
 from dep2p.protocols.capture.retained_wire import (
@@ -47,7 +46,7 @@ def shift_clock(monkeypatch, seconds):
 
 async def set_locally(node, topic, body):
     async def send(headers):
-        await node.pubsub().publish(topic, body, headers, TO_ANYONE)
+        await node.pubsub().publish(topic, body, on_no_peers="ok", headers=headers)
 
     await service(node).publish_locally(topic, body, message_headers(None), None, send)
 
