@@ -1,10 +1,11 @@
 """Recognises the reliable messages that a broker's sessions have had already.
 
-A message can come twice in two ways, and each has its own memory:
+A message can come twice in three ways, and each has its own memory:
 
-1. Its lane repeats it, until the node's programs have handled it too. `_by_id` has its id. So it has for
-   the rare message that gossip brings too, because its author has learnt of this reader only afterwards.
-2. Its lane repeats it after a restart of this node. The broker's stored `LanePlaces` have its place.
+1. Its lane repeats it, until the node's programs have handled it too. `_by_lanes` has its id.
+2. Gossip carries it as well, if its author has learnt of this reader only afterwards. Whichever copy comes first is
+   delivered, and `_by_gossip` has the ids of those of gossip.
+3. Its lane repeats it after a restart of this node. The broker's stored `LanePlaces` have its place.
 
 A *place* says where a message stands. Suppose that a leaf publishes its message 7, and a hub brings that in its parcel
 3. The place in the link is then (the hub's lane, its epoch, parcel 3). The *lasting* place is (the leaf's lane, its
@@ -59,8 +60,10 @@ class TakenMessages:
     def __init__(self, places: LanePlaces, restored_places: LanePlaces) -> None:
         self._places = places
         self._restored_places = restored_places
-        self._by_id: OrderedDict[bytes, MessageOutcome | None] = OrderedDict()
+        self._by_lanes: OrderedDict[bytes, MessageOutcome | None] = OrderedDict()
         """By id, the refusal that a repeat must report again; None if the message was accepted."""
+        self._by_gossip: FIFOCache[bytes, MessageOutcome | None] = FIFOCache(_RECENT_MAX)
+        """The same for the messages that gossip has brought. A program's moves to `_by_lanes` with its second copy."""
         self._refused_at: FIFOCache[bytes, LanePlace] = FIFOCache(_RECENT_MAX)
         """The place of each refused message. At another place it is an operator's replay, and so is new."""
         self._unwanted: dict[str, tuple[ReceiveWindow, int]] = {}
@@ -74,11 +77,11 @@ class TakenMessages:
 
     def came_before(self, arrival: Arrival) -> bool:
         """Whether a lane has brought a program's message before, in this run of the node or in an earlier one."""
-        return _is_in(self._restored_places, arrival) or arrival.message.id in self._by_id
+        return _is_in(self._restored_places, arrival) or arrival.message.id in self._by_lanes
 
-    def knows(self, message_id: bytes) -> bool:
-        """Whether the broker has taken or refused a message with this id."""
-        return message_id in self._by_id
+    def came_by_lane(self, message_id: bytes) -> bool:
+        """Whether the broker has taken or refused a lane's copy of a message, so that gossip's copy is a repeat."""
+        return message_id in self._by_lanes
 
     # Taking
 
@@ -87,9 +90,8 @@ class TakenMessages:
         is_new_in_lane = self._advance(arrival, is_stored=is_stored)
         if OwnHeader.LOGGED_FOR not in arrival.message.headers.own:  # gossip does not carry it
             return is_new_in_lane
-        is_new = is_new_in_lane and not self.knows(arrival.message.id)
         self.remember(arrival.message.id, None)
-        return is_new
+        return is_new_in_lane and arrival.message.id not in self._by_gossip
 
     def record_if_new_job(self, arrival: Arrival) -> bool:
         """Record a job of a shared subscription, and return whether it is new. A repeat gets its earlier refusal."""
@@ -107,6 +109,12 @@ class TakenMessages:
         run.
         """
         message_id = arrival.message.id
+        if message_id in self._by_gossip:  # record it as its lane's, so that the checks below find a repeat
+            arrival.refusal = self._by_gossip.pop(message_id)
+            self.remember(message_id, arrival.refusal)
+            if arrival.refusal:
+                self.refuse(arrival)
+            self.note_delivered(arrival, is_stored=is_stored)
         if _is_in(self._restored_places, arrival):
             self.remember(message_id, None)  # another link may bring it too
             if self._restored_places.was_refused(*_lasting_place(arrival)):
@@ -114,11 +122,9 @@ class TakenMessages:
             return False
         if message_id in self._refused_at and self._refused_at[message_id] != _lasting_place(arrival):  # a replay
             del self._refused_at[message_id]
-            self._by_id.pop(message_id, None)
-        if message_id in self._by_id:
-            arrival.refusal = self._by_id[message_id]
-            if arrival.refusal is BACKLOG_FULL and message_id not in self._refused_at:  # gossip's copy had no place
-                self.refuse(arrival)
+            self._by_lanes.pop(message_id, None)
+        if message_id in self._by_lanes:
+            arrival.refusal = self._by_lanes[message_id]
             return False
         self.remember(message_id, None)
         return True
@@ -152,10 +158,14 @@ class TakenMessages:
             before, number = self._unwanted.get(arrival.source.key, (None, 0))
             self._unwanted[arrival.source.key] = window, max(arrival.number, number if before is window else 0)
 
+    def note_gossiped(self, message_id: bytes, *, was_dropped: bool) -> None:
+        """Record that gossip has brought a message before its lane. ``was_dropped``: a session had no room for it."""
+        self._by_gossip[message_id] = BACKLOG_FULL if was_dropped else None
+
     def refuse(self, arrival: Arrival) -> None:
         """Record that a session had no room for a program's message, so that its receipt fails."""
         message_id = arrival.message.id
-        arrival.refusal = self._by_id[message_id] = BACKLOG_FULL
+        arrival.refusal = self._by_lanes[message_id] = BACKLOG_FULL
         self._refused_at[message_id] = _lasting_place(arrival)
         self.store_refusal(arrival)
 
@@ -165,6 +175,6 @@ class TakenMessages:
 
     def remember(self, message_id: bytes, refusal: MessageOutcome | None) -> None:
         """Skip a message if it comes again, and answer it with ``refusal``. An earlier answer stays."""
-        self._by_id.setdefault(message_id, refusal)
-        if len(self._by_id) > _RECENT_MAX:
-            self._by_id.popitem(last=False)
+        self._by_lanes.setdefault(message_id, refusal)
+        if len(self._by_lanes) > _RECENT_MAX:
+            self._by_lanes.popitem(last=False)
