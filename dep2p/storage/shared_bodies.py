@@ -3,12 +3,17 @@
 import sqlite3
 import struct
 import zlib
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final
 
 SCHEMA: Final = (
     "create table if not exists bodies(id integer primary key, readers integer not null, body blob not null)"
 )
+_RELEASES: Final = "create table if not exists releases(id integer primary key, count integer not null)"
+"""How many of a body's readers no longer need it. The count is apart, because SQLite writes a whole row again to change
+one number in it, and dropping a backlog would then need its size once more. The first release makes the table, so that
+this also works in a file whose conversion waits for room."""
 SHARED: Final = 1 << 16
 """A flag of an outbox row, above those of a frame: its bodies are references."""
 SHARED_BYTES_MIN: Final = 256
@@ -55,6 +60,15 @@ class SharedBodies:
 
     def release(self, references: Iterable[bytes]) -> None:
         """Count one reader less for each body, and delete those that have none left."""
-        ids = [_REFERENCE.unpack(each)[:1] for each in references]
-        self._db.executemany("delete from bodies where id = ? and readers <= 1", ids)
-        self._db.executemany("update bodies set readers = readers - 1 where id = ?", ids)
+        counts = Counter(_REFERENCE.unpack(each)[0] for each in references)
+        db = self._db
+        db.execute(_RELEASES)
+        db.executemany(
+            "insert into releases values (?, ?) on conflict (id) do update set count = count + excluded.count",
+            counts.items(),
+        )
+        ids = [(each,) for each in counts]
+        db.executemany(
+            "delete from bodies where id = ?1 and readers <= (select count from releases where id = ?1)", ids
+        )
+        db.executemany("delete from releases where id = ?1 and not exists (select 1 from bodies where id = ?1)", ids)

@@ -7,7 +7,6 @@ import contextlib
 import os
 import signal
 import sqlite3
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -24,7 +23,7 @@ from dep2p.storage.sqlite.store import SqliteStore
 from tests.cli.real_daemons_setup import Person
 from tests.node.queues.nodes import running_engine
 from tests.storage import servers
-from tests.storage.full_disk_setup import fill
+from tests.storage.full_disk_setup import fill, small_disk
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(240)]
 
@@ -35,12 +34,8 @@ _ITEMS = int(os.environ.get("DEP2P_TEST_FULL_ITEMS", "5000"))
 def disk(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """A file system that holds a little more than `_ITEMS` messages of 1 KiB."""
     folder = tmp_path_factory.mktemp("d")
-    size = f"size={8_000_000 + _ITEMS * 1_150}"
-    made = subprocess.run(["mount", "-t", "tmpfs", "-o", size, "tmpfs", folder], capture_output=True, text=True)
-    if made.returncode:
-        pytest.skip(f"this user cannot mount a tmpfs: {made.stderr}")
-    yield folder
-    subprocess.run(["umount", "--lazy", folder], check=True)
+    with small_disk(folder, 8_000_000 + _ITEMS * 1_150):
+        yield folder
 
 
 async def publish(engine: QueueEngine, name: str, most: int) -> list[bytes]:

@@ -6,6 +6,7 @@ docs/design/queue-stores.md.
 
 import contextlib
 import os
+import shutil
 import sqlite3
 import sys
 from collections.abc import Callable, Generator
@@ -61,6 +62,12 @@ class Reserve:
             self._db.execute("pragma wal_checkpoint(truncate)").fetchall()
         self.is_whole = not self._size_bytes
         self.fill()
+
+    def log_room_bytes(self) -> int:
+        """Return how much one transaction may write: half of what the log has, or of what it can get."""
+        with contextlib.suppress(OSError):
+            return max(self._size_bytes, _ROW_BYTES, shutil.disk_usage(self._path).free) // 2
+        return max(self._size_bytes, _ROW_BYTES) // 2
 
     def with_room[T](self, commit: Callable[[], T], *, may_spend: bool) -> T:
         """Run a transaction that calls `cover`. On a full disk, restart the log, and then spend the reserve in parts.

@@ -13,8 +13,8 @@ A file with damaged pages is *salvaged*: what can be read is copied to a new fil
 
 Invariants:
 
-- A batch is one transaction. `_last`, `_trimmed` and `_trims` mirror the file, and take a batch's numbers only after
-  its commit, so a failed batch can be tried again.
+- A batch is one transaction, except for its removals on a full disk. `_last`, `_trimmed` and `_trims` mirror the
+  file, and take a batch's numbers only after its commit, so a failed batch can be tried again.
 - A trimmed message is gone for readers at once, but its row may stay in the file (`_trims`) until `tidy` removes it.
 - A capture's latest appends may be missing from the stored counts (`_uncounted`). `open` finds and counts them.
 - With ``sync="interval"``, `_is_unsynced` says that a commit awaits its fsync, which a later commit or `tidy` makes.
@@ -25,9 +25,10 @@ import logging
 import sqlite3
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import chain, groupby, islice
-from operator import attrgetter
+from operator import attrgetter, methodcaller
 from pathlib import Path
 from typing import Any, Final, Literal
 
@@ -53,7 +54,7 @@ from dep2p.storage.queue_store import DAMAGED_META, GAPS_CHANNEL, no_wait
 from dep2p.storage.sequence_check import check_numbers
 from dep2p.storage.sqlite.block_rows import BlockRows, sum_in_blocks
 from dep2p.storage.sqlite.deletion import DeletionWatch
-from dep2p.storage.sqlite.file import damaged, explain, open_backup, open_file
+from dep2p.storage.sqlite.file import PAGE_BYTES, damaged, explain, open_backup, open_file
 from dep2p.storage.sqlite.history import BlockHistory
 from dep2p.storage.sqlite.integrity import copy_in_steps, malformed
 from dep2p.storage.sqlite.removal import RowRemoval
@@ -77,6 +78,7 @@ from dep2p.storage.sqlite.segments import (
     size_up_to,
     span,
 )
+from dep2p.storage.sqlite.small_steps import early_deletions, growing_gaps
 from dep2p.storage.sqlite.sound_rows import MissingRows, RowWalk
 from dep2p.storage.sqlite.tally import Tally
 from dep2p.storage.sqlite.uncounted import COMMITS_MAX, Uncounted, find_uncounted
@@ -534,12 +536,27 @@ class SqliteStore:
         self._step(lambda db: self._write(db, batch, segments, last), keep=False)
 
     def commit(self, batch: StoreBatch) -> None:
-        """Write the batch in one transaction."""
-        self.past_damage(partial(self._commit, batch))
+        """Write the batch in one transaction. On a full disk, its removals take as many as they need."""
+        try:
+            self.past_damage(partial(self._commit, batch))
+        except StoreFullError:
+            if _has_messages(batch):
+                raise
+            self._commit_in_steps(batch)
+
+    def _commit_in_steps(self, batch: StoreBatch) -> None:
+        with self.reading_rows() as db:
+            for statement, keys in early_deletions(db, batch):
+                self._step_with_room(methodcaller("executemany", statement, keys), may_spend=True)
+        self._commit(replace(batch, gaps={}))
+        # Gaps come last, so that no cursor needs their messages. What stays of them goes with a later trim.
+        with contextlib.suppress(StoreError), self.reading_rows() as db:
+            for each in growing_gaps(db, batch):
+                self._commit(each)
 
     def _commit(self, batch: StoreBatch) -> None:
         last = check_numbers(batch.appends, self._last)
-        has_messages = bool(batch.appends or batch.value_keys or batch.results)
+        has_messages = _has_messages(batch)
         self._deletion.check(has_messages=bool(batch.appends))
         if has_messages:
             self._reserve.fill()
@@ -630,7 +647,7 @@ class SqliteStore:
         now_s = time.monotonic()
         if self._trims:
             self._set_trims(
-                self._step_with_room(lambda db: self._removal.trim(db, self._trims, _TRIM_ROWS_IDLE), may_spend=True)
+                self._step_with_room(lambda db: self._trim(db, self._trims, _TRIM_ROWS_IDLE), may_spend=True)
             )
             self._space_s = now_s + _SPACE_S
         elif self._is_unsynced and now_s >= self._synced_s + SYNC_INTERVAL_S:
@@ -721,7 +738,7 @@ class SqliteStore:
             for table in ("cursors", "done", "states"):
                 db.execute(f"delete from {table} where partition = ?", (partition,))
         removed = dict.fromkeys(batch.partitions_removed, SEQ_MASK)
-        trims = self._removal.trim(db, {**self._trims, **batch.trims, **removed}, _TRIM_ROWS)
+        trims = self._trim(db, {**self._trims, **batch.trims, **removed}, _TRIM_ROWS)
         # After the trims: on a full disk a dead letter takes the pages of its message.
         if batch.dead_added:
             db.executemany(
@@ -738,6 +755,10 @@ class SqliteStore:
             for table in ("cursors", "done", "states", "dead", "last_dead"):
                 db.execute(f"delete from {table} where channel = ?", (channel,))
         return trims
+
+    def _trim(self, db: sqlite3.Connection, trims: dict[int, int], items_max: int) -> dict[int, int]:
+        """Remove trimmed messages, but no more than the log has room for, if each has a page of its own."""
+        return trims and self._removal.trim(db, trims, min(items_max, self._reserve.log_room_bytes() // PAGE_BYTES))
 
     def _number(
         self, db: sqlite3.Connection, partition: int, last_seq: int, trimmed: int, items: int, size: int
@@ -843,6 +864,11 @@ class SqliteStore:
             compressed_from_bytes=self._bodies.codec.from_bytes,
             compressed_to_bytes=self._bodies.codec.to_bytes,
         )
+
+
+def _has_messages(batch: StoreBatch) -> bool:
+    """Whether a full disk refuses the batch."""
+    return bool(batch.appends or batch.value_keys or batch.results)
 
 
 def _is_counted(batch: StoreBatch) -> bool:
