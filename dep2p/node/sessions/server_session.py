@@ -14,7 +14,15 @@ from dep2p.base.arguments import as_bytes
 from dep2p.base.concurrency.deadline_heap import DueTimes
 from dep2p.base.mistake_warnings import warn_of_text_flags
 from dep2p.calls.sessions import BaseSessionRequest, Place
-from dep2p.errors import Dep2pError, ErrorCode, HandlerError, SessionClosedError, SessionFailedError, SessionFullError
+from dep2p.errors import (
+    Dep2pError,
+    ErrorCode,
+    HandlerError,
+    MessageTooLargeError,
+    SessionClosedError,
+    SessionFailedError,
+    SessionFullError,
+)
 from dep2p.node.realm.links.pull_link import SessionLink
 from dep2p.protocols.sessions.options import SessionOptions
 from dep2p.protocols.sessions.wire import AFTER, BEFORE, PUSH, RESPONSE, SKIP, Resume, cut_text, encode_failure
@@ -273,8 +281,13 @@ class Session:
             logger.exception("the request handler of the session %r failed", self.name)
             await self._fail_open(request, "the handler failed")
         else:
-            if self.core.bindings.is_open(request.request_id):
-                await self.respond(request.request_id, data)
+            try:
+                if self.core.bindings.is_open(request.request_id):
+                    await self.respond(request.request_id, data)
+            except MessageTooLargeError as error:
+                self._counters["handlers_failed"] += 1
+                logger.warning("the answer to a request of the session %r is too large: %s", self.name, error)
+                await self._fail_open(request, f"the answer is too large: {error}")
 
     async def _fail_open(self, request: SessionRequest, text: str) -> None:
         if self.core.bindings.is_open(request.request_id):

@@ -221,6 +221,18 @@ async def handler_answers_late(world, wait_s):
     return await session.request(b"", timeout_s=wait_s + 10)
 
 
+@gives([True, b""])
+async def answer_is_too_large(world):
+    async def answer(request):
+        return request.body * 2_000_000
+
+    session = await served(world, stay, on_request=answer)
+    try:
+        await session.request(b"x")
+    except HandlerError as error:
+        return ["the answer is too large" in str(error), await session.request(b"")]
+
+
 async def end_of_pushes(world, leave, pause_s, *, watches=False):
     """Return the error that a handler's pushes end with."""
     ends = []
