@@ -70,6 +70,8 @@ class HeldRun(Struct, eq=False, gc=False):
     """Describes all messages that it had at first."""
     is_out: bool = False
     """Whether the consumer has seen them."""
+    is_done: bool = False
+    """Whether the consumer has said that the result is on its way."""
 
     def one(self, key: tuple[int, int], holder: ChannelConsumer | None = None) -> HeldMessage:
         """Return one of its messages."""
@@ -251,7 +253,7 @@ class ChannelConsumer:
         """Restart a message's timeout, until ``held_max_s`` after its delivery at most; return the new deadline."""
         run = self.held.pop(key)
         self.held[key] = replace(run, deadline=now + self.msg_timeout_s, is_out=True)
-        if run.first + held_max_s < now + self.msg_timeout_s:
+        if run.first + held_max_s < now + self.msg_timeout_s and not run.is_done:
             self.hold_until(key, run.first + held_max_s)
         return self.held[key].deadline
 

@@ -13,6 +13,8 @@ PART_JOBS_MAX: Final = 1_024
 """The jobs of one publish."""
 RESULT_BYTES_MAX: Final = 1_048_576
 """A result of this size fits into a frame at every node, whatever its limits."""
+SMALL_RESULT_BYTES: Final = 256
+"""A result up to this size takes no more room than an error."""
 NAME_PATTERN: Final = "^[a-zA-Z0-9][.a-zA-Z0-9_-]{0,63}$"
 
 BatchName = Annotated[str, Meta(pattern=NAME_PATTERN)]
@@ -29,6 +31,13 @@ class JobValue(Struct, frozen=True, gc=False):
 
     form: ValueForm
     body: bytes
+    offset: int = 0
+    """On a thin link: the bytes that come before ``body``, and have gone ahead in pieces."""
+
+
+def is_large(value: JobValue | None) -> bool:
+    """Whether a result takes so much more of a link than an acknowledgement that its worker must wait for it."""
+    return value is not None and len(value.body) > SMALL_RESULT_BYTES
 
 
 class JobsHeader(Struct, frozen=True, array_like=True):

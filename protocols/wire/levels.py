@@ -16,6 +16,8 @@ OLDEST_WIRE_LEVEL: Final = 16
 
 OUTCOME_CODES: Final = 17
 """The rejections in an ACK of reliable delivery have codes."""
+RESULT_PIECES: Final = 17
+"""A SETTLE may carry the result of a job in pieces."""
 ROW_FLAGS: Final = 17
 """The row of a closed reader has the fields ``is_restarting`` and ``is_late``."""
 BARE_SUBSCRIBED: Final = 17

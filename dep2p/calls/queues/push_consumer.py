@@ -42,6 +42,8 @@ from dep2p.protocols.timing.backoff import Backoff
 
 _QUICK_RETRY: Final = Backoff(1.0, 30.0)
 """The delays where somebody has set the number of attempts, a back-off of the channel, or a short time to live."""
+_RESULT_CALLS_MIN: Final = 4
+_RESULT_CALLS_MAX: Final = 32
 _NOT_FINISHED: Final = HandlerFailure(Outcome.CANCELLED, "", None, True)
 
 
@@ -199,7 +201,7 @@ class BasePushConsumer(ABC):
             else:
                 self._renew_soon(effect.entries)
         self._after_effects(core)
-        if core.is_idle:
+        if core.is_idle or core.is_stopping:
             self._quiet.unpark_all()
         at = core.next_deadline()
         if at is not None and at < self._timer.at:
@@ -296,6 +298,8 @@ class BasePushConsumer(ABC):
         with self._library.move_on_after(self.settings.drain_timeout_s):
             while not core.is_idle:
                 await self._quiet.park()
+        while core.unsent_bytes:  # their work is done, and a link that stands still ends this wait
+            await self._quiet.park()
         if not core.is_idle:
             self.counts["cancelled_at_the_end"] += core.running
             self._logger.warning(
@@ -306,6 +310,11 @@ class BasePushConsumer(ABC):
                 core.running,
                 self.settings.drain_timeout_s,
             )
+
+    @property
+    def _result_calls_max(self) -> int:
+        """The calls with results that may wait for one shard. On a thin link, each handler's result has its own."""
+        return max(_RESULT_CALLS_MIN, min(self.settings.concurrency, _RESULT_CALLS_MAX))
 
     def _shard_of(self, entry: ProcessQueueEntry) -> int:
         """Return the shard to which a message's result goes."""

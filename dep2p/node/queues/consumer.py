@@ -13,9 +13,10 @@ from dep2p.base.callbacks import ignore
 from dep2p.base.encoding.bodies import decoder_of
 from dep2p.base.encoding.typed_handlers import DecodedQueueMessages
 from dep2p.calls.queues.unsettled import UnsettledWatch, log_stale_result
-from dep2p.errors import NotInFlightError, StoreUnknownError
+from dep2p.errors import NotInFlightError
+from dep2p.node.queues.remote.call_watch import CallWatch
 from dep2p.node.queues.sealing import QueueSealing
-from dep2p.node.queues.types import MessageDelivery
+from dep2p.node.queues.types import CONFIRM_TIMEOUT_S, MessageDelivery, not_confirmed
 from dep2p.protocols.queues.attributes import Attributes, decode_attributes
 from dep2p.protocols.queues.flow.retries import delay_ms_of
 from dep2p.protocols.queues.names import message_id
@@ -24,8 +25,6 @@ from dep2p.protocols.rights.seal_mark import MARK, MARK_BYTES
 from dep2p.types import Headers
 
 BATCH_ITEMS: Final = 64
-CONFIRM_TIMEOUT_S: Final = 25.0
-"""Seconds that a program waits for a broker to confirm a result. A broker gives its store 16 s."""
 _DELAY_MAX_MS: Final = 0xFFFF_FFFF
 """The longest delay of a result in milliseconds: its field in the frame has 32 bits. The broker cuts delays to
 ``delay_max_s`` of the queue."""
@@ -119,12 +118,9 @@ class Consumer(ABC):
 
     async def confirm_in_time(self, results: Sequence[DeliveryResult]) -> Settled:
         """Do as `confirm`. Raises StoreUnknownError if the broker does not answer, as when its store hangs."""
-        with trio.move_on_after(CONFIRM_TIMEOUT_S):
+        with CallWatch().running(CONFIRM_TIMEOUT_S):  # large results may take longer, while their link moves
             return await self.confirm(results)
-        raise StoreUnknownError(
-            f"the broker of the queue {self.queue!r} did not confirm the result within {CONFIRM_TIMEOUT_S:.0f} s, so "
-            "the message may be redelivered. Run `dep2p check` on the broker"
-        )
+        raise not_confirmed(self.queue)
 
     @abstractmethod
     def holds(self, partition: int, seq: int, epoch: int = 0) -> bool:

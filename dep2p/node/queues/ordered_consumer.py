@@ -16,6 +16,7 @@ from dep2p.base.flag import Flag
 from dep2p.errors import Dep2pError, QueueConsumerClosedError, StreamClosedError
 from dep2p.node.queues.client_metrics import Handovers
 from dep2p.node.queues.consumer import BATCH_ITEMS, Consumer
+from dep2p.node.queues.remote.result_line import ResultLine
 from dep2p.node.queues.types import MessageDelivery
 from dep2p.protocols.queues.clients.liveness import LivenessTimer
 from dep2p.protocols.queues.ordering.consumer_group import Lease
@@ -106,6 +107,8 @@ class ExclusiveConsumer(Consumer):
         self.on_assigned: Callable[[], None] | None = None
         """Called after each lease of the broker."""
         self.counters: Counter[str] = Counter()
+        self.result_line: ResultLine | None = None
+        """Set if the broker is on another node."""
         self.handovers: Handovers = Handovers()
         self._revoked_at: dict[int, float] = {}
         self.error: Dep2pError | None = None
@@ -186,6 +189,11 @@ class ExclusiveConsumer(Consumer):
         return refused
 
     async def confirm(self, results: Sequence[DeliveryResult]) -> Settled:
+        if self.result_line is None:
+            return await self._confirm_at_once(results)
+        return await self.result_line.confirm(results, self._confirm_at_once)
+
+    async def _confirm_at_once(self, results: Sequence[DeliveryResult]) -> Settled:
         groups: dict[tuple[int, int], None] = {}
         refused = self._take_results(results, groups)
         if not groups:

@@ -8,7 +8,14 @@ from typing import Final
 from msgspec import Struct
 
 from dep2p.base.arguments import WrongTypeError
-from dep2p.errors import HeadersTooLargeError, NotMemberError, PeerNotFoundError, RequestTimeoutError, StreamClosedError
+from dep2p.errors import (
+    HeadersTooLargeError,
+    NotMemberError,
+    PeerNotFoundError,
+    RequestTimeoutError,
+    StoreUnknownError,
+    StreamClosedError,
+)
 from dep2p.protocols.queues.attributes import decode_attributes, encode_attributes, jobs_of, with_jobs
 from dep2p.protocols.queues.jobs import JobsHeader
 from dep2p.protocols.queues.message import NewMessage
@@ -17,6 +24,8 @@ from dep2p.types import PeerId
 
 UNREACHABLE_ERRORS: Final = (NotMemberError, PeerNotFoundError, RequestTimeoutError, StreamClosedError)
 """Errors meaning that the node is unreachable now; a retry may succeed."""
+CONFIRM_TIMEOUT_S: Final = 25.0
+"""Seconds that a program waits for a broker to confirm a result. A broker gives its store 16 s."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,6 +56,14 @@ class SubscribeOptions:
     """At a broker, the other member that has subscribed."""
 
 
+def not_confirmed(queue: str) -> StoreUnknownError:
+    """Return the error for a result that its broker has not confirmed in time."""
+    return StoreUnknownError(
+        f"the broker of the queue {queue!r} did not confirm the result within {CONFIRM_TIMEOUT_S:.0f} s, so the "
+        "message may be redelivered. Run `dep2p check` on the broker"
+    )
+
+
 class MessageDelivery(Struct, frozen=True, gc=False):
     """A message as a consumer gets it."""
 
@@ -61,6 +78,8 @@ class MessageDelivery(Struct, frozen=True, gc=False):
     body: bytes
     epoch: int = 0
     """In an exclusive channel: the epoch of the partition's lock when it was delivered."""
+    was_sealed: bool = False
+    """Whether this node has opened its body."""
 
 
 def arrived(messages: Sequence[Delivered], now: float, epoch: int = 0) -> list[MessageDelivery]:

@@ -10,7 +10,7 @@ from typing import Annotated, Final, get_args
 import msgspec
 from msgspec import Meta, Struct
 
-from dep2p.protocols.queues.jobs import PART_JOBS_MAX, BatchInfo, JobCount, JobStatus, ValueForm
+from dep2p.protocols.queues.jobs import PART_JOBS_MAX, SMALL_RESULT_BYTES, BatchInfo, JobCount, JobStatus, ValueForm
 from dep2p.protocols.queues.operations.batches import EndedJob
 from dep2p.protocols.queues.range_set import Ranges, joined
 from dep2p.protocols.queues.records import DeadLetterRow
@@ -19,8 +19,6 @@ KIND: Final = "batch"
 """The first part of the keys. They are no notes, since 0.15.0 would move a note without its rows to another store,
 where the id of the rows is some channel's."""
 
-_SMALL_BYTES: Final = 256
-"""A result up to this size takes no more room than an error."""
 _NO_ROOM: Final = b"the broker's store had no room for its result"
 
 _OUTCOME: Final = struct.Struct(">IBB")
@@ -164,7 +162,7 @@ def outcome_row(run: JobRun, offset: int, status: JobStatus, form: ValueForm, bo
 
 def is_large_result(row: DeadLetterRow) -> bool:
     """Whether an outcome needs more room than a full store can spare."""
-    return len(row.body) > _SMALL_BYTES and _STATUSES[int(_OUTCOME.unpack(row.meta)[1])] == "finished"
+    return len(row.body) > SMALL_RESULT_BYTES and _STATUSES[int(_OUTCOME.unpack(row.meta)[1])] == "finished"
 
 
 def ended_job(row: DeadLetterRow) -> EndedJob | None:

@@ -31,7 +31,7 @@ async def double(number: int) -> int:
 
 
 @pytest.mark.parametrize("mode", ["normal", "fifo"])
-async def test_each_job_has_its_result_or_the_reason_why_not(members, mode):
+async def test_each_job_has_its_result_or_the_reason_why_not(members, mode, autojump_clock):
     await members[0].create("jobs", {"items_max": 3, "partitions": 2})
     jobs, runs = members[1].queue("jobs"), []
 
@@ -53,7 +53,7 @@ async def test_each_job_has_its_result_or_the_reason_why_not(members, mode):
 
 
 @pytest.mark.parametrize("mode", ["normal", "fifo"])
-async def test_a_first_failure_shows_at_once_and_a_stopped_submitter_resumes(members, mode):
+async def test_a_first_failure_shows_at_once_and_a_stopped_submitter_resumes(members, mode, autojump_clock):
     await members[0].create("jobs")
     jobs, runs = members[1].queue("jobs"), []
 
@@ -77,7 +77,7 @@ async def test_a_first_failure_shows_at_once_and_a_stopped_submitter_resumes(mem
     assert sorted(runs) == [0, 0, 0, 1, 2, 3, 4]
 
 
-async def test_removed_jobs_are_dropped_and_a_deletion_ends_the_wait(members):
+async def test_removed_jobs_are_dropped_and_a_deletion_ends_the_wait(members, autojump_clock):
     own = await members[0].create("jobs")
     jobs = members[1].queue("jobs")
     async with jobs.submit_many([1, 2]) as batch:
@@ -93,7 +93,7 @@ async def test_removed_jobs_are_dropped_and_a_deletion_ends_the_wait(members):
                 await anext(batch)
 
 
-async def test_bad_input_stores_nothing(members, monkeypatch):
+async def test_bad_input_stores_nothing(members, monkeypatch, autojump_clock):
     monkeypatch.setattr(job_batch, "JOBS_MAX", 3)
     jobs = await members[0].create("jobs", {"message_bytes_max": 10})
     for channel in "ab":

@@ -11,6 +11,7 @@ from dep2p.base.concurrency.wait_queue import WaitQueue
 from dep2p.errors import Dep2pError, NotInFlightError, QueueConsumerClosedError
 from dep2p.node.queues.broker.inbox import DeliveryInbox
 from dep2p.node.queues.broker.interfaces import ConsumerEngine
+from dep2p.node.queues.broker.result_pieces import ResultPieces
 from dep2p.node.queues.consumer import BATCH_ITEMS, Consumer
 from dep2p.node.queues.types import MessageDelivery
 from dep2p.protocols.queues import consumer as core
@@ -52,6 +53,7 @@ class LocalConsumer(Consumer):
         self._engine = engine
         self._channel = channel
         self._inbox = DeliveryInbox(engine.shared_deliveries)
+        self._pieces = ResultPieces()
         self._waiting = WaitQueue()
         """The tasks in `receive`."""
 
@@ -149,9 +151,13 @@ class LocalConsumer(Consumer):
         for result in results:
             kind, key = result.kind, (result.partition, result.seq)
             if kind == _FINISH:
+                value = result.value
+                if (whole := self._pieces.whole(result, value) if value and value.offset else result) is None:
+                    refused.append((*key, QueueCode.NOT_IN_FLIGHT))
+                    continue
                 finished.append(key)
-                if result.value is not None or result.reason:
-                    of_jobs[key] = result
+                if value is not None or result.reason:
+                    of_jobs[key] = whole
                 continue
             try:
                 if kind == _REQUEUE:
@@ -159,8 +165,7 @@ class LocalConsumer(Consumer):
                     delay_s = channel.usual_delay_s(consumer, key) if delay_ms is None else delay_ms / 1000
                     channel.requeue(consumer, key, delay_s, result.reason, now)
                 elif kind == _TOUCH:
-                    deadline = channel.touch(consumer, key, now, result.reason)
-                    touched.append((*key, max(0, round((deadline - now) * 1000))))
+                    touched.append((*key, max(0, round((self._touch(consumer, result, now) - now) * 1000))))
                 elif kind == _RELEASE:
                     channel.release(consumer, key, has_run=result.reason == BEGUN, has_failed=result.reason == FAILED)
                 else:
@@ -171,6 +176,14 @@ class LocalConsumer(Consumer):
             refused += [(*key, int(QueueCode.NOT_IN_FLIGHT)) for key in channel.finish(consumer, finished, of_jobs)]
         self._engine.changed()
         return Settled(0, refused, touched)
+
+    def _touch(self, consumer: core.ChannelConsumer, result: DeliveryResult, now: float) -> float:
+        key, piece = (result.partition, result.seq), result.value
+        if piece is None:
+            return self._channel.touch(consumer, key, now, result.reason)
+        if piece.body and not self._pieces.add(result, piece):
+            raise core.not_in_flight(key)
+        return self._channel.await_result(consumer, key, now)
 
     async def confirm(self, results: Sequence[DeliveryResult]) -> Settled:
         settled = self.apply(results)

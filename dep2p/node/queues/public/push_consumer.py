@@ -39,8 +39,6 @@ from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
 logger: logging.Logger = logging.getLogger("dep2p.queues")
 
 _RECEIVE_ITEMS: Final = 256
-_CONFIRMERS: Final = 4
-"""The most batches of results in flight to the queue at once."""
 _CONFIRM_ITEMS: Final = 1_024
 
 Handler = Callable[[Any], Awaitable[object]]
@@ -165,7 +163,9 @@ class PushConsumer(BasePushConsumer):
                 async with trio.open_nursery() as nursery:
                     self._group = nursery
                     confirm, renew = partial(self._confirm, consumer), partial(self._renew, consumer)
-                    self._results = ShardResults(nursery, confirm, items_max=_CONFIRM_ITEMS, calls_max=_CONFIRMERS)
+                    self._results = ShardResults(
+                        nursery, confirm, items_max=_CONFIRM_ITEMS, calls_max=self._result_calls_max
+                    )
                     self._renewals = ShardResults(nursery, renew, items_max=_CONFIRM_ITEMS)
                     if self._broker.flows is not None:
                         self._broker.flows.add(self)

@@ -35,7 +35,7 @@ class RemotePort(RemoteConsumer):
     ) -> None:
         super().__init__(broker_route, queue, channel, {**options, "x": member}, limits, counters)
         self.consumer: ExclusiveConsumer = ExclusiveConsumer(self, queue, channel, member, self.max_in_flight)
-        self.consumer.counters = counters
+        self.consumer.counters, self.consumer.result_line = counters, self._result_line
         self._waiting: dict[int, Callable[[Settled | None], None]] = {}
         self._is_subscribed = False
 
