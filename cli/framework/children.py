@@ -19,9 +19,20 @@ KILL_AFTER_S: Final = 2.0
 _NOT_FOUND: Final = 127
 _NOT_EXECUTABLE: Final = 126
 _FIRST_LINE_BYTES: Final = 256
-_GUARD: Final = ("/bin/sh", "-c", "trap '' TERM INT HUP TTIN TTOU; read line || kill -KILL 0")
+_GUARD: Final = """
+trap '' TERM INT HUP TTIN TTOU
+groups_below() { for each in "$@"; do echo "-$each"; groups_below $(cat /proc/"$each"/task/*/children); done; }
+read child; read order
+[ "$order" = leave ] && exit
+groups=$(groups_below $child)
+[ "$order" = end ] && { kill -s TERM -- $groups 0; read order; groups="$groups $(groups_below $child)"; }
+kill -s KILL -- $groups 0
+"""
 """The leader of a child's process group. Its input ends when this process does, and it kills the group then. The
-parent-death signal of Linux would reach a shell script, and leave the script's own children running."""
+parent-death signal of Linux would reach a shell script, and leave the script's own children running.
+
+Programs such as timeout(1) lead a group of their own, so it also signals the group of the child and, on Linux, that of
+each descendant. It lists them before SIGTERM, which can end their parents."""
 
 
 def require_program(name: str) -> None:
@@ -57,7 +68,7 @@ async def guarded_child(
 ) -> AsyncGenerator[asyncio.subprocess.Process]:
     """Run a program in a process group of its own, with a pipe as its input, and further ``variables``.
 
-    A program that still runs when the block ends gets SIGTERM, and SIGKILL after `KILL_AFTER_S`, with its group.
+    A program that still runs when the block ends gets SIGTERM, and SIGKILL after `KILL_AFTER_S`, with its descendants.
     Raises :class:`CliError` D6006 when it cannot be started.
     """
     guard = child = None
@@ -66,7 +77,11 @@ async def guarded_child(
             with anyio.CancelScope(shield=True):
                 if not IS_WINDOWS:  # which has no process groups: there a child outlives a killed worker
                     guard = await asyncio.create_subprocess_exec(
-                        *_GUARD, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, process_group=0
+                        *("/bin/sh", "-c", _GUARD),
+                        stdin=subprocess.PIPE,
+                        stdout=subprocess.DEVNULL,
+                        stderr=subprocess.DEVNULL,
+                        process_group=0,
                     )
                 child = await asyncio.create_subprocess_exec(
                     *command,
@@ -76,6 +91,7 @@ async def guarded_child(
                     env=environment(os.environ, variables),
                     process_group=None if guard is None else guard.pid,
                 )
+                _tell(guard, str(child.pid))
         except OSError as error:
             status = _NOT_FOUND if isinstance(error, FileNotFoundError) else _NOT_EXECUTABLE
             raise _cannot_run(command[0], str(error.strerror or error), status) from None
@@ -84,17 +100,34 @@ async def guarded_child(
     finally:
         with anyio.CancelScope(shield=True):
             if child is not None and child.returncode is None:
-                await _end_group((guard or child).pid, child)
-            if guard is not None:
-                await guard.communicate(b"\n" if guard.returncode is None else None)
+                await _end(child, guard)
+            elif guard is not None:
+                _tell(guard, "leave" if child else "\nleave")
+                await _dismiss(guard)
 
 
-async def _end_group(group: int, child: asyncio.subprocess.Process) -> None:
-    end_group(group, force=False)
+def _tell(guard: asyncio.subprocess.Process | None, line: str) -> bool:
+    """Give the guard a line, and return whether there is one to read it."""
+    if guard is None or guard.stdin is None or guard.returncode is not None:
+        return False
+    guard.stdin.write(f"{line}\n".encode())
+    return True
+
+
+async def _dismiss(guard: asyncio.subprocess.Process) -> None:
+    assert guard.stdin is not None
+    guard.stdin.close()
+    await guard.wait()
+
+
+async def _end(child: asyncio.subprocess.Process, guard: asyncio.subprocess.Process | None) -> None:
+    if not _tell(guard, "end"):
+        end_group((guard or child).pid, force=False)
     with anyio.move_on_after(KILL_AFTER_S):
         await child.wait()
-    if not IS_WINDOWS:  # there the first call has killed, and the id may be another process's by now
-        end_group(group, force=True)
+    if guard is not None:  # on Windows the first call has killed, and the id may be another process's by now
+        await _dismiss(guard)
+        end_group(guard.pid, force=True)  # in case that somebody has killed the guard
     if child.returncode is None:  # it may have left its group
         with contextlib.suppress(ProcessLookupError):
             os.kill(child.pid, KILL)

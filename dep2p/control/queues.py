@@ -239,6 +239,8 @@ class DeliveredMessage(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The headers in their JSON form."""
     result_bytes_max: int | None = None
     """Only for a job of a batch: the size of the largest ``value`` that its finish may carry."""
+    was_sealed: bool = False
+    """Whether its broker cannot read its body. The ``reason`` of a result is not sealed, so it must not quote that."""
 
 
 class ConsumerLoss(Struct, frozen=True, kw_only=True, omit_defaults=True):

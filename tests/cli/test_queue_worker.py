@@ -28,6 +28,7 @@ class UnansweredMessage:
     """Its command ends only after a touch has failed, and its result fails too."""
 
     id, queue, channel, key, tags, priority, attempts, published_s, body = "1", "q", "c", "", (), 0, 1, 0.0, b""
+    _was_sealed = False
 
     def __init__(self, touched):
         self.headers, self.deadline_s, self._touched = {}, 0.0, touched
@@ -151,3 +152,34 @@ def test_a_command_that_fails_on_a_message_near_its_expiry_is_retried_soon():
         drain_timeout_s=0,
     )
     assert [plan.delay_s(4, time.time() - age_s) for age_s in (0, 700)] == [900, 1]
+
+
+def plan_of(*command, jobs=1):
+    return WorkerPlan(
+        command=command, jobs=jobs, retry=Backoff(0, 0), reject_status=None, timeout_s=600, drain_timeout_s=0
+    )
+
+
+QUIET = SimpleNamespace(warn=lambda _text: None, json=False)
+
+
+def test_the_standard_error_of_a_sealed_job_goes_only_to_the_workers_log(capfd):
+    message = EndlessMessage()
+    message.body, message._was_sealed = b"Ann earns 91,000", True
+    anyio.run(lambda: CommandWorker(QUIET, plan_of("sh", "-c", "cat >&2; false"), Messages(message), Counter()).work())
+    assert message.reason.startswith("exit status 1") and "Ann" not in message.reason
+    assert capfd.readouterr().err == "Ann earns 91,000"
+
+
+def test_a_message_that_comes_again_waits_for_its_first_command():
+    events = []
+
+    class Noting(CommandWorker):
+        async def _run_command(self, _message, _output):
+            events.append("begins")
+            await anyio.wait_all_tasks_blocked()
+            events.append("ends")
+            return 1, ""
+
+    anyio.run(lambda: Noting(QUIET, plan_of(jobs=2), Messages(EndlessMessage(), EndlessMessage()), Counter()).work())
+    assert events == ["begins", "ends"] * 2

@@ -75,6 +75,11 @@ class PushedItem(ABC):
     def result_bytes_max(self) -> int | None:
         """The limit of the handler's value; None unless it is a batch's job."""
 
+    @property
+    @abstractmethod
+    def was_sealed(self) -> bool:
+        """Whether its broker cannot read it."""
+
     @abstractmethod
     def id_and_published_s(self) -> tuple[str, float]:
         """Return what a failure needs to know of the message, once its handler has begun."""
@@ -232,7 +237,7 @@ class BasePushConsumer(ABC):
                 return HandlerFailure(Outcome.DONE, reason, None, True)
         except (Exception, SystemExit, KeyboardInterrupt) as error:
             if self._is_failure(error):
-                return self._failure_of(error, entry.attempts, *item.id_and_published_s())
+                return self._failure_of(error, entry.attempts, item)
         finally:
             item.scope = None
         self._note_cancelled(entry, item.id_and_published_s()[0], self._library.now())
@@ -338,9 +343,10 @@ class BasePushConsumer(ABC):
             cause,
         )
 
-    def _failure_of(self, error: BaseException, attempts: int, message_id: str, published_s: float) -> HandlerFailure:
+    def _failure_of(self, error: BaseException, attempts: int, item: PushedItem) -> HandlerFailure:
         """Return what a handler's error means for its message; log it unless the handler raised it on purpose."""
-        failure = failure_of(error)
+        message_id, published_s = item.id_and_published_s()
+        failure = failure_of(error, was_sealed=item.was_sealed)
         if isinstance(error, RetryMessage) and error.delay_s is not None and failure.delay_s is None:
             warn_once(
                 f"the handler of {self.queue!r} raised RetryMessage with a delay_s ({type(error.delay_s).__name__}) "

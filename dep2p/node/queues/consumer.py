@@ -261,6 +261,10 @@ class QueueMessage[BodyT = bytes]:
         return self.attributes.headers
 
     @property
+    def _was_sealed(self) -> bool:
+        return self._delivery.was_sealed
+
+    @property
     def expired(self) -> bool:
         """Whether the message has timed out or its connection was lost. If so, another consumer gets it: stop working
         on it."""

@@ -101,7 +101,8 @@ class QueueSealing:
             if JOB_MARK in each.attributes:
                 self._with_sealed_jobs.add(queue)
             try:
-                opened.append(replace(each, body=self._open(queue, readable_attributes(each.attributes), each.body)))
+                body = self._open(queue, readable_attributes(each.attributes), each.body)
+                opened.append(replace(each, body=body, was_sealed=True))
             except SealedContentError as error:
                 self._not_opened(queue, error)
                 kind, delay_ms = (

@@ -23,6 +23,16 @@ async def in_a_loop(queues):
 
 
 @asynccontextmanager
+async def in_a_task(queues):
+    """The loop waits for its next job meanwhile, and so sends no keepalives."""
+    async with queues.consume("jobs", "c", exclusive=True, max_in_flight=2) as jobs, trio.open_nursery() as nursery:
+        job = await anext(jobs)
+        nursery.start_soon(jobs.__anext__)
+        yield job
+        nursery.cancel_scope.cancel()
+
+
+@asynccontextmanager
 async def in_a_handler(queues):
     has_begun = trio.Event()
 
@@ -107,10 +117,7 @@ def test_a_loop_that_finishes_later_in_a_long_drain_gives_its_key_up_with_the_st
     assert seconds_until_the_other_begins(broker=2, is_back=False, finishes_after_s=6) < 10
 
 
-def test_a_push_consumer_gives_its_key_up_since_the_stop_cancels_its_handler():
-    assert seconds_until_the_other_begins(broker=2, working=in_a_handler, is_back=False) < 10
-
-
-def test_a_command_keeps_its_key_since_it_may_clean_up_after_the_stop():
-    waited_s = seconds_until_the_other_begins(broker=2, working=in_a_command, is_back=False)
+@pytest.mark.parametrize("working", [in_a_handler, in_a_command, in_a_task])
+def test_any_worker_with_an_unsettled_job_keeps_its_key_since_that_job_may_run_on(working):
+    waited_s = seconds_until_the_other_begins(broker=2, working=working, is_back=False)
     assert waited_s == pytest.approx(QueueOptions().lease_s + 5, abs=10)

@@ -21,8 +21,6 @@ class WatchedConsumer:
         self.receipts: ReadReceipts = ReadReceipts(asks_first=asks_first)
         self.is_stopped: bool = False
         """Whether the client gets nothing more, and its unread messages went to other consumers."""
-        self.sends_keepalives: bool = False
-        """Whether the client is a loop, which nothing interrupts. A push consumer cancels its handlers instead."""
         self._is_winding_down = False
         self._maybe_begun: set[Key] = set()
         """The deliveries without a receipt or a result that `wind_down` could not release."""
@@ -100,8 +98,8 @@ class WatchedConsumer:
             self.consumer.write_results()
 
     def daemon_stops(self) -> None:
-        """Keep the partitions of a client that is busy, and will work on without its daemon."""
-        if self._is_winding_down and self.sends_keepalives and (self._maybe_begun or self._holds_any()):
+        """Keep the partitions of a client that is busy: a loop, a command or a thread works on without its daemon."""
+        if self._is_winding_down and (self._maybe_begun or self._holds_any()):
             self.consumer.keep_partitions()
 
     def disconnected(self) -> None:

@@ -23,7 +23,6 @@ from dep2p.protocols.queues.admin import (
     ReadAckFloors,
 )
 from dep2p.protocols.queues.jobs import summed_batches
-from dep2p.protocols.queues.options import lets_overtake
 from dep2p.protocols.queues.ordering.placement import Placement, ShardLocation
 from dep2p.protocols.queues.queue import Queue
 from dep2p.protocols.queues.read_marks import summed_lags
@@ -44,9 +43,7 @@ class ControllerInspector:
     async def route(self, queue: Queue, local: QueueRoute, *, is_brief: bool) -> QueueRoute:
         """Return the route table, with the counts of each partition's node unless it is to be brief. ``local``: the
         table as this node has it."""
-        # On another shard, a key's later messages would reach a FIFO worker before the earlier ones.
-        is_fifo = any(each.is_exclusive for each in queue.channels.values()) and not lets_overtake(queue.given)
-        placement = Placement(queue.routes, queue.locations, "strict" if is_fifo else queue.options.order)
+        placement = Placement(queue.routes, queue.locations, "strict" if queue.keeps_keys_in_place else "best_effort")
         shown = {each.partition: each for each in local.partitions}
         located = {partition: location for partition, location in queue.locations.items() if partition in shown}
         for partition, location in located.items():

@@ -115,6 +115,10 @@ class _Item(PushedItem):
     def result_bytes_max(self) -> int | None:
         return RESULT_BYTES_MAX if JOB_MARK in self.delivery.attributes else None
 
+    @property
+    def was_sealed(self) -> bool:
+        return self.delivery.was_sealed
+
     def id_and_published_s(self) -> tuple[str, float]:
         message = cast(PushedMessage, self.message)
         return message.id, message.published_s

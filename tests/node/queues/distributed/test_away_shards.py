@@ -163,3 +163,22 @@ async def test_a_replaced_shard_gives_no_job_of_a_deleted_queue_to_a_new_one_of_
         is_free.set()
         await trio.sleep(60)
         assert (await _bodies(queues), shards(old)) == ([], [])
+
+
+@pytest.mark.parametrize("order", [None, "best_effort"])
+async def test_a_key_waits_for_its_shard_although_the_publishers_table_is_older_than_the_fifo_channel(
+    autojump_clock, order
+):
+    async with cluster(3) as nodes:
+        controller, away, user = nodes.sides
+        await controller.queues.create("jobs", {"order": order}, nodes=[controller.peer, away.peer])
+        key = key_at(await controller.queues.route("jobs"), away.peer)[0]
+        async with user.at(controller).producer("jobs") as producer:
+            await producer.publish(b"created", key=key)
+            await controller.queues.create_channel("jobs", "billing", exclusive=True)
+            await nodes.kill(1)
+            paid = await producer.send(b"paid", key=key)
+            await trio.sleep(8)
+            await nodes.restart(1)
+            await paid.wait()
+        assert paid.is_off_partition == (order == "best_effort")

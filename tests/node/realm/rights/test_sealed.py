@@ -4,6 +4,7 @@ import base64
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import Literal
 
 import pytest
 import trio
@@ -144,6 +145,17 @@ async def test_a_result_is_sealed_like_a_body(autojump_clock: MockClock) -> None
             (rows,) = (each for queue in engine.registry.queues.values() for each in queue.batches.rows_ids())
             (stored,) = engine.store.scan_dead_letters(rows, 0, items_max=2)
             assert stored.body and SECRET not in stored.body
+
+
+async def test_the_error_of_a_sealed_job_does_not_quote_it_to_the_broker(autojump_clock: MockClock) -> None:
+    async def handle(text: Literal["1", "one"]) -> None:
+        int(text.replace("one", SECRET.decode()))
+
+    async with admin_and(Role.QUEUE_HOST) as (ann, host):
+        hr = await ann.queues.at(host.peer_id).create("hr", {"max_attempts": 1})
+        async with hr.consumer("workers", handle), hr.submit_many(["one", SECRET.decode()]) as batch:
+            reasons = sorted([job.exception().reason async for job in batch])
+        assert [each.partition(" (the job is sealed")[0] for each in reasons] == ["ValueError", "its body is invalid"]
 
 
 @pytest.mark.parametrize("distributed", [False, True])
