@@ -235,5 +235,6 @@ def test_a_script_waits_for_its_jobs_and_resumes_by_name(people: Two) -> None:
     ann.run("queue", "consume", "scans", "c", "--exec", work, "--reject-status", "3", "--count", "2", expect=1)
     assert [(each["finished"], each["failed"]) for each in ann.json("queue", "info", "scans")["batches"]] == [(1, 1)]
     ended = ann.run("queue", "put", "scans", "a", "bad", "--wait", "--name", "n", expect=1)
-    assert ended.stdout == "size-a\n" and "exit status 3: truncated" in ended.stderr
+    assert ended.stdout == "size-a\n\n" and "exit status 3: truncated" in ended.stderr
+    assert "resumes one that was submitted" in ended.stderr
     assert "no batch" in ann.run("queue", "batch", "rm", "scans", "n", "--yes", expect=4).stderr

@@ -1,7 +1,8 @@
 """The methods of a queue's handle that node and client share."""
 
+import re
 from collections.abc import Iterable, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any, Unpack, overload
 
 from dep2p.base.arguments import checks_arguments, unchecked
@@ -9,10 +10,11 @@ from dep2p.base.encoding.bodies import Payload
 from dep2p.calls.app_outbox.app_outbox import DEFAULT_TABLE, publish_in
 from dep2p.calls.queues.job_batch import BatchBroker, JobBatch, plan_batch, running_batch
 from dep2p.calls.unentered import MustBeEntered
-from dep2p.errors import QueueMessageNotFoundError
+from dep2p.errors import AccessDeniedError, ProtocolError, QueueMessageNotFoundError
 from dep2p.protocols.queues.admin import PendingDeletion, QueueInfo
 from dep2p.protocols.queues.clients.operations import BaseQueues
-from dep2p.protocols.queues.operations.batches import ForgetBatch
+from dep2p.protocols.queues.jobs import RANDOM_NAME_PATTERN
+from dep2p.protocols.queues.operations.batches import CancelBatch, DeleteAnyBatch, ForgetBatch
 from dep2p.protocols.queues.options import MessageOptions
 
 
@@ -90,9 +92,9 @@ class BaseQueueHandle:
         several, and ``options`` are those of ``publish``. The call waits through outages of the broker.
 
         The broker keeps the outcomes until a block has yielded them all and ends without an error. Until then, the same
-        member can repeat the call with the ``name``: it gets every outcome, and no job runs again. Raises
-        QueueExistsError for other bodies under that name, QueueNotFoundError, MessageTooLargeError, and
-        QueueMessageNotFoundError if the batch is deleted meanwhile.
+        member can repeat the call with the ``name``: it gets every outcome, no job runs again, and a warning gives the
+        batch's age. Raises QueueExistsError for other bodies, headers, key or tags under that name, QueueNotFoundError,
+        ChannelNotFoundError, MessageTooLargeError, and QueueMessageNotFoundError if the batch is deleted meanwhile.
         """
         plan = plan_batch(self.name, bodies, name, channel, result_type, options)
         return MustBeEntered(running_batch(self._batch_broker, plan), f"submit_many on {self.name!r}")
@@ -145,17 +147,40 @@ class BaseQueueHandle:
         plan = plan_batch(self.name, bodies, name, channel, result_type, options)
         async with running_batch(self._batch_broker, plan) as batch:
             jobs = sorted([job async for job in batch], key=lambda job: job.index)
-            error = next(filter(None, (job.exception() for job in jobs)), None)
-            if error is None:
-                return [job.result() for job in jobs]  # inside the block, so that a wrong type loses no result
+        if (error := next(filter(None, (job.exception() for job in jobs)), None)) is None:
+            return [job.result() for job in jobs]
         error.jobs = jobs
         raise error
 
-    async def delete_batch(self, name: str) -> None:
-        """Delete one of this member's batches with its outcomes; its open jobs still run. Raises
-        QueueMessageNotFoundError."""
-        if not (await self._batch_broker.operate(ForgetBatch(queue=self.name, batch=name))).was_known:
+    async def cancel_batch(self, name: str) -> None:
+        """End the waiting jobs of one of this member's batches as ``dropped``, and stop its submitter's further ones.
+
+        Jobs that workers hold may finish, but are not delivered again. The outcomes stay until they are read or
+        deleted. Raises QueueMessageNotFoundError.
+        """
+        if not (await self._batch_broker.operate(CancelBatch(queue=self.name, batch=name))).was_known:
             raise QueueMessageNotFoundError(f"this member has no batch {name!r} in the queue {self.name!r}")
+
+    async def delete_batch(self, name: str, *, submitter: str | None = None) -> None:
+        """Delete a batch with its outcomes; its open jobs still run. Raises QueueMessageNotFoundError.
+
+        Another member's batch needs the right to administer the queue. Members may choose the same name, so give the
+        peer id of its ``submitter``, unless it was submitted without a name and so has a random one.
+        """
+        operate = self._batch_broker.operate
+        if submitter is None and (await operate(ForgetBatch(queue=self.name, batch=name))).was_known:
+            return
+        request = DeleteAnyBatch(queue=self.name, batch=name, member=submitter or "")
+        if submitter is not None:
+            if not (await operate(request)).was_known:
+                raise QueueMessageNotFoundError(f"{submitter} has no batch {name!r} in the queue {self.name!r}")
+            return
+        with suppress(AccessDeniedError, ProtocolError):  # no administrator, or a broker that is too old
+            if re.fullmatch(RANDOM_NAME_PATTERN, name) and (await operate(request)).was_known:
+                return
+        raise QueueMessageNotFoundError(
+            f"this member has no batch {name!r} in the queue {self.name!r}. For another member's, name its submitter"
+        )
 
     def publish_in(
         self, connection: object, body: Payload, *, table: str = DEFAULT_TABLE, **options: Unpack[MessageOptions]

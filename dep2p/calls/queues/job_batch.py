@@ -10,6 +10,7 @@ import re
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from datetime import timedelta
 from itertools import islice
 from typing import Any, Final, Protocol, Self
 
@@ -26,6 +27,7 @@ from dep2p.control.errors import code_of
 from dep2p.errors import (
     Dep2pError,
     MessageTooLargeError,
+    NotMemberError,
     OverloadedError,
     PartitionMovedError,
     ProtocolNotSupportedError,
@@ -37,10 +39,20 @@ from dep2p.errors import (
 from dep2p.errors.outside_text import one_line
 from dep2p.protocols.queues.admin import AdminReply, AdminRequest
 from dep2p.protocols.queues.attributes import encode_options
-from dep2p.protocols.queues.jobs import JOBS_MAX, NAME_PATTERN, PART_JOBS_MAX, digest_of, other_jobs_text
+from dep2p.protocols.queues.jobs import (
+    JOBS_MAX,
+    NAME_PATTERN,
+    PART_JOBS_MAX,
+    TOO_MANY_JOBS,
+    JobStatus,
+    call_digest,
+    digest_of,
+    other_jobs_text,
+)
 from dep2p.protocols.queues.operations.batches import (
     OUTCOMES_MAX,
     BatchPage,
+    CancelBatch,
     EndedJob,
     FailingJob,
     ForgetBatch,
@@ -61,7 +73,8 @@ _POLL_SHARE: Final = 0.05
 """The pause between two polls is this part of the batch's age: a short batch ends promptly, and a long one is cheap."""
 _RETRY_S: Final = 1.0
 _FIRST_ANSWER_S: Final = 60.0
-"""How long a call waits for a broker that has never answered it, and may be the wrong one."""
+"""How long a call waits for a node that has only ever refused it. It may be starting, or else is the wrong one."""
+_REPORT_FULL_S: Final = 30.0
 _FORGET_S: Final = 15.0
 _REPORT_AWAY_S: Final = 5.0
 _PASSING: Final = (OverloadedError, PartitionMovedError, ProtocolNotSupportedError, RateLimitedError)
@@ -90,6 +103,7 @@ class BatchPlan(Struct, frozen=True):
     bodies: Sequence[bytes]
     result_type: object
     is_named: bool
+    bodies_digest: str
 
 
 def plan_batch(
@@ -111,23 +125,25 @@ def plan_batch(
     decoder_of(result_type)
     values = list(islice(bodies, JOBS_MAX + 1))
     if len(values) > JOBS_MAX:
-        raise ValueError(f"a batch may have at most {JOBS_MAX:,} jobs: divide it, or put more work into each job")
+        raise ValueError(TOO_MANY_JOBS)
     encoded = encode_all(values, options)
     encode_options(**options)
+    key, tags = options.get("key", ""), tuple(options.get("tags", ()))
+    headers, bodies_digest = encode_headers(options.get("headers") or {}), digest_of(encoded)
     request = SubmitJobs(
         queue=queue,
         batch=entropy.token_hex(8) if name is None else plain_text(name),
         bodies=(),
         total=len(encoded),
-        digest=digest_of(encoded),
+        digest=call_digest(bodies_digest, key, tags, headers),
         channel=channel or "",
-        key=options.get("key", ""),
-        tags=tuple(options.get("tags", ())),
+        key=key,
+        tags=tags,
         priority=options.get("priority", 0),
         delay_s=options.get("delay_s", 0.0),
-        headers=encode_headers(options.get("headers") or {}),
+        headers=headers,
     )
-    return BatchPlan(request, encoded, result_type, is_named=name is not None)
+    return BatchPlan(request, encoded, result_type, is_named=name is not None, bodies_digest=bodies_digest)
 
 
 class JobBatch[BodyT = bytes]:
@@ -135,7 +151,7 @@ class JobBatch[BodyT = bytes]:
 
     def __init__(self, broker: BatchBroker, plan: BatchPlan) -> None:
         self.name: str = plan.request.batch
-        """Pass it to ``submit_many`` with the same bodies to resume."""
+        """Pass it to ``submit_many`` with the same bodies and options to resume."""
         self.total: int = len(plan.bodies)
         """The number of jobs."""
         self.failing: tuple[FailingJob, ...] = ()
@@ -157,6 +173,16 @@ class JobBatch[BodyT = bytes]:
         self._has_answer = self._has_logged_failure = False
         self._away_since_s: float | None = None
         self._has_logged_away = False
+        self._refused_since_s = math.inf
+        self._bodies_digest = plan.bodies_digest
+        self._may_resume = plan.is_named
+        """Whether jobs that the queue has are from an earlier call, and that has not been logged."""
+        self._submitted_s = -math.inf
+        """When the queue last took jobs; infinite once a wait for room has been logged."""
+        self._is_cancelled = False
+        self._cancelled_items = 0
+        """How many jobs the queue had when this call last cancelled it."""
+        self._has_wrong_type = False
 
     def __aiter__(self) -> Self:
         return self
@@ -166,33 +192,46 @@ class JobBatch[BodyT = bytes]:
             if self._ended.items >= self.total:
                 raise StopAsyncIteration
             await self._step(OUTCOMES_MAX)
-        return JobOutcome(self.name, self._ready.popleft(), self._result_type)
+        job = JobOutcome[BodyT](self.name, self._ready[0], self._result_type)
+        self._has_wrong_type |= self._ready.popleft().status == "finished" and job.exception() is not None
+        return job
+
+    async def cancel(self) -> None:
+        """End the waiting jobs as ``dropped``. Those that workers hold may finish, and the loop yields all outcomes."""
+        self._is_cancelled, items = True, self._taken.items
+        await self._broker.operate(CancelBatch(queue=self._request.queue, batch=self.name))
+        self._cancelled_items = items
 
     @asynccontextmanager
     async def _running(self) -> AsyncGenerator[Self]:
         """Submit what fits, and the rest while the block waits for outcomes or when it ends."""
-        self._began_s = self._now()
+        self._began_s = self._submitted_s = self._now()
         while self.total and not await self._step(0):
             pass
         yield self
-        while self._taken.items < self.total:
+        while self._has_more_jobs:
             await self._step(0)
-        if self.total and self._ended.items >= self.total and not self._ready:
+        if self.total and self._ended.items >= self.total and not (self._ready or self._has_wrong_type):
             await self._forget()
+
+    @property
+    def _has_more_jobs(self) -> bool:
+        return self._taken.items < self.total and not self._is_cancelled
 
     async def _step(self, count: int) -> bool:
         """Read up to so many outcomes, and submit what fits. Return False if an outage has prevented that."""
         await self._broker.library.sleep(max(0.0, self._poll_at - self._now()))
         known = list(self._taken)
-        request = self._request
-        read = ReadOutcomes(queue=request.queue, batch=self.name, after=self._after, count=count, digest=request.digest)
         try:
-            page = await self._broker.operate(read)
+            page = await self._read(count)
             self._take(page, known)
             pause_s = min(_POLL_MAX_S, max(_POLL_MIN_S, (self._now() - self._began_s) * _POLL_SHARE))
             self._poll_at = self._now() + (0.0 if page.more and count else pause_s)
-            if self._taken.items < self.total and self._knows_all_taken and page.room_items:
+            if self._has_more_jobs and self._knows_all_taken:
                 await self._submit(page)
+                self._note_lack_of_room(page)
+            elif self._is_cancelled and page.open and not page.away and self._cancelled_items < self._taken.items:
+                await self.cancel()  # a shard may have been away, or have got its first jobs since
         except Dep2pError as error:
             self._outlast(error)
             return False
@@ -204,12 +243,34 @@ class JobBatch[BodyT = bytes]:
 
     # Outcomes
 
+    async def _read(self, count: int) -> BatchPage:
+        request = self._request
+        read = ReadOutcomes(queue=request.queue, batch=self.name, after=self._after, count=count, digest=request.digest)
+        try:
+            return await self._broker.operate(read)
+        except QueueExistsError:
+            if not self._may_resume:
+                raise
+        page = await self._broker.operate(replace(read, digest=self._bodies_digest))  # release 0.16 may have stored it
+        if page.taken:
+            self._request = replace(request, digest=self._bodies_digest)
+        return page
+
     def _take(self, page: BatchPage, known: Sequence[tuple[int, int]]) -> None:
         """Take a reply. ``known``: the jobs that the queue had taken before the request."""
         if page.channel and self._request.channel not in ("", page.channel):
             raise QueueExistsError(other_jobs_text(self.name))
         self._request = replace(self._request, channel=page.channel or self._request.channel)
         self._has_answer, self._after = True, page.after
+        self._is_cancelled |= page.is_cancelled
+        if self._may_resume and page.taken:
+            self._may_resume = False
+            _logger.warning(
+                "the batch %r resumes one that was submitted %s, and gets the outcomes of those jobs. For a new run, "
+                "choose another name, or run `dep2p queue batch rm`",
+                self.name,
+                "earlier" if page.age_s is None else f"{timedelta(seconds=round(page.age_s))} ago",
+            )
         for job in page.outcomes:
             if job.index < self.total and self._ended.add(job.index):
                 self._ready.append(job)
@@ -235,16 +296,25 @@ class JobBatch[BodyT = bytes]:
                 f"the queue no longer has {sum(high - low + 1 for low, high in lost)} jobs of the batch {self.name!r}: "
                 "the batch was deleted or has expired, or a store was replaced. Repeat the call to run them again"
             )
-        if taken.items >= self.total and not (page.open or page.more):
-            for low, high in self._ended.outside(0, self.total - 1):
-                error = "its outcome is damaged in the broker's store"
-                self._ready += [EndedJob(index, "no_result", error=error) for index in range(low, high + 1)]
-                self._ended.add_range(low, high)
+        if not (page.open or page.more):
+            if self._is_cancelled and not lost:
+                for gap in self._taken.outside(0, self.total - 1):
+                    self._end_all(*gap, "dropped", "its batch was cancelled before it was submitted")
+            if taken.items >= self.total or (self._is_cancelled and not lost):
+                for low, high in taken:
+                    self._end_all(low, high, "no_result", "its outcome is damaged in the broker's store")
+
+    def _end_all(self, first: int, last: int, status: JobStatus, error: str) -> None:
+        for low, high in self._ended.outside(first, min(last, self.total - 1)):
+            self._ready += [EndedJob(index, status, error=error) for index in range(low, high + 1)]
+            self._ended.add_range(low, high)
 
     # Jobs
 
     async def _submit(self, page: BatchPage) -> None:
         bodies, missing = self._bodies, self._taken.outside(0, self.total - 1)
+        if not page.room_items:
+            return
         if not self._taken:
             self._require_fitting(page.message_bytes_max)
         # Others publish too, so a batch that cannot fit whole leaves them half of the room.
@@ -252,7 +322,7 @@ class JobBatch[BodyT = bytes]:
         room_items, room_bytes = left if left <= page.room_items else max(1, page.room_items // 2), page.room_bytes
         spread = -(-self.total // (page.partitions * _PARTS_PER_PARTITION)) if page.partitions > 1 else self.total
         for first, last in missing:
-            while first <= last and room_items and len(bodies[first]) <= room_bytes:
+            while first <= last and room_items and not self._is_cancelled and len(bodies[first]) <= room_bytes:
                 end = first + min(last + 1 - first, room_items, spread, self._part_jobs)
                 part = _within(bodies[first:end], min(_PART_BYTES, room_bytes))
                 if not await self._publish(first, part):
@@ -262,6 +332,17 @@ class JobBatch[BodyT = bytes]:
                 self._poll_at = min(self._poll_at, self._now() + _POLL_MIN_S)
             if first <= last:  # later jobs must not overtake these
                 return
+
+    def _note_lack_of_room(self, page: BatchPage) -> None:
+        if self._has_more_jobs and not page.away and self._now() - self._submitted_s >= _REPORT_FULL_S:
+            self._submitted_s = math.inf
+            _logger.warning(
+                "the batch %r waits for room for %d of its %d jobs: the queue %r is full, or at a limit of its rate",
+                self.name,
+                self.total - self._taken.items,
+                self.total,
+                self._request.queue,
+            )
 
     def _require_fitting(self, bytes_max: int) -> None:
         for index, body in enumerate(self._bodies):
@@ -273,7 +354,7 @@ class JobBatch[BodyT = bytes]:
 
     async def _publish(self, first: int, part: tuple[bytes, ...]) -> bool:
         """Publish jobs, and return whether the queue has taken them."""
-        self._knows_all_taken = False
+        self._knows_all_taken = self._may_resume = False
         try:
             if (await self._broker.operate(replace(self._request, first=first, bodies=part))).already:
                 return False
@@ -281,6 +362,7 @@ class JobBatch[BodyT = bytes]:
             self._part_jobs, self._knows_all_taken = max(1, len(part) // 2), True
             return False
         self._taken.add_range(first, first + len(part) - 1)
+        self._submitted_s = max(self._submitted_s, self._now())
         self._part_jobs, self._knows_all_taken = min(PART_JOBS_MAX, self._part_jobs + 1), True
         return True
 
@@ -289,11 +371,14 @@ class JobBatch[BodyT = bytes]:
     def _outlast(self, error: Dep2pError) -> None:
         """Plan another try, or raise an error that waiting does not help."""
         away_s = 0.0 if self._away_since_s is None else self._now() - self._away_since_s
-        if not self._has_answer and (code_of(error) == "D3001" or self._now() - self._began_s >= _FIRST_ANSWER_S):
+        is_refusal = not self._has_answer and isinstance(error, NotMemberError | ProtocolNotSupportedError)
+        self._refused_since_s = min(self._refused_since_s, self._now()) if is_refusal else math.inf
+        if self._now() - self._refused_since_s >= _FIRST_ANSWER_S:
             raise error
         if not _may_pass(error) or self._broker.gives_up(error, away_s):
             raise error
         self._note_away(str(error))
+        self._submitted_s = max(self._submitted_s, self._now())  # this is no wait for room
         self._poll_at = self._now() + min(_RETRY_S, max(_POLL_MIN_S, away_s))
 
     def _note_away(self, why: str) -> None:

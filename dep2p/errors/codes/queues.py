@@ -154,7 +154,7 @@ QUEUE_ROWS: Final = (
         "a store is full",
         "The disk or the server that stores the messages is full. Nothing was published; stored messages are "
         "delivered and finished as before.",
-        "Free some space, or consume or empty the queues; then publish again.",
+        "Free some space, consume or empty the queues, or run `dep2p queue batch rm`; then publish again.",
         507,
         EXIT_REFUSED,
     ),

@@ -61,6 +61,7 @@ _NO_VALUE: Final = "it was finished without a value: by finish() or an acknowled
 _DROPPED: Final = b"it expired, or was cancelled, emptied, filtered out or left without its channel"
 
 _FIRST_SEQ: Final = attrgetter("first_seq")
+_PLACE: Final = attrgetter("partition", "first_seq")
 
 
 class BatchRegistry(Protocol):
@@ -85,6 +86,8 @@ class _BatchChannel(Protocol):
 
     def position(self, partition: int) -> PartitionCursor: ...
 
+    def cancel(self, partition: int, seqs: Sequence[tuple[int, int]]) -> None: ...
+
 
 class _BatchQueue(Protocol):
     namespace: str
@@ -96,6 +99,8 @@ class _BatchQueue(Protocol):
 
     @property
     def channels(self) -> Mapping[str, _BatchChannel]: ...
+
+    def withdraw(self, log: PartitionLog, seq: int, count: int) -> None: ...
 
 
 class QueueBatches:
@@ -199,6 +204,8 @@ class QueueBatches:
         record = batch.record
         if (record.digest, record.total) != (jobs.digest, jobs.total) or jobs.channel not in ("", record.channel):
             raise ValueError(other_jobs_text(jobs.batch))
+        if record.is_cancelled:
+            raise QueueExistsError(f"the batch {jobs.batch!r} is cancelled, and takes no more jobs")
         if batch.has_any(jobs.first, jobs.count):
             raise QueueExistsError(f"the batch {jobs.batch!r} has some of these jobs already")
 
@@ -223,8 +230,20 @@ class QueueBatches:
         if is_ephemeral(wanted):
             raise ValueError(f"the channel {wanted!r} is ephemeral, and keeps no results: use a durable one")
         if channels and wanted not in channels:  # it would begin behind the jobs
-            raise ChannelNotFoundError(f"{self._shown} has no channel {wanted!r} (channels: {', '.join(channels[:8])})")
+            raise ChannelNotFoundError(self._no_channel_text(wanted))
         return wanted
+
+    def _no_channel_text(self, wanted: str) -> str:
+        return f"{self._shown} has no channel {wanted!r} (channels: {', '.join(self._durable_channels()[:8])})"
+
+    def require_channel(self, batch: StoredBatch) -> None:
+        """Raises ChannelNotFoundError if a batch came before any channel, and other ones than its own have its jobs."""
+        record = batch.record
+        if record.awaits_channel and record.channel not in self._queue.channels and self._durable_channels():
+            raise ChannelNotFoundError(
+                f"{self._no_channel_text(record.channel)}. The submitted jobs of the batch {batch.info().name!r} go to "
+                "those, and their results are not kept. Delete it with `dep2p queue batch rm`, and correct its channel"
+            )
 
     def take(
         self, parts: Sequence[tuple[int, JobsHeader]], points: Sequence[tuple[int, int]], wall_us: int
@@ -237,7 +256,8 @@ class QueueBatches:
                 for oldest in self._closed()[:1] if len(self.by_name) >= BATCHES_MAX else ():
                     self.forget(oldest)
                 rows, channel = self._registry.new_outcomes_id(), self._first_channel(jobs.channel)
-                record = BatchRecord(rows, jobs.total, jobs.digest, channel, wall_us)
+                record = BatchRecord(rows, jobs.total, jobs.digest, channel, wall_us, began_us=wall_us)
+                record.awaits_channel = bool(channel) and channel not in self._queue.channels
                 batch = self.by_name[name] = StoredBatch(name, record)
                 self._store(batch)
             runs.append(JobRun(batch, jobs.first, jobs.count, *points[at]))
@@ -308,6 +328,10 @@ class QueueBatches:
 
     def note_dropped(self, batch: StoredBatch) -> bool:
         """End the jobs that have left the channel without an outcome. Return False if some must wait for a commit."""
+        if batch.record.awaits_channel and batch.record.channel in self._queue.channels:
+            batch.record.awaits_channel = False
+        if batch.record.is_cancelled:
+            self._drop_waiting(batch)
         dropped = list(islice(self._dropped(batch), _DROPS_MAX))
         for job in dropped:
             self._end(*job, "dropped", _DROPPED)
@@ -352,10 +376,39 @@ class QueueBatches:
 
     # The end of a batch
 
+    def cancel(self, batch: StoredBatch) -> None:
+        """Let no job of a batch be delivered any more. `note_dropped` gives them their outcomes."""
+        batch.record.is_cancelled = True
+        self._store(batch)
+        self._drop_waiting(batch)
+
+    def _drop_waiting(self, batch: StoredBatch) -> None:
+        channel = self._queue.channels.get(self.channel_of(batch))
+        for partition, runs in groupby(sorted(batch.runs.values(), key=_PLACE), attrgetter("partition")):
+            seqs = joined([(run.first_seq, run.first_seq + run.count - 1) for run in runs])
+            if channel is not None:
+                channel.cancel(partition, seqs)
+            elif not self._durable_channels():
+                log = self._queue.logs[partition]
+                for low, high in [part for each in seqs for part in log.stored(*each)]:
+                    self._queue.withdraw(log, low, high + 1 - low)
+
+    def is_cancelled(self, channel: str, partition: int, seq: int) -> bool:
+        """Whether a message is a job of a cancelled batch. A worker had it at that time, and has given it back."""
+        job = self.open_job(channel, partition, seq)
+        return job is not None and job[0].batch.record.is_cancelled
+
+    @property
+    def size_bytes(self) -> int:
+        """About what the outcomes of all batches take in the store."""
+        return sum(each.record.size_bytes for each in self.by_name.values())
+
     def infos(self) -> tuple[BatchInfo, ...]:
-        """Describe some of the batches: the open ones first, and of those the oldest."""
-        listed = sorted(self.by_name.values(), key=lambda each: each.is_closed)[:_LISTED_MAX]
-        return tuple(each.info() for each in listed)
+        """Describe some of the batches: the oldest open ones first, and then the largest closed ones."""
+        listed = sorted(
+            self.by_name.values(), key=lambda each: (1, -each.record.size_bytes) if each.is_closed else (0, 0)
+        )
+        return tuple(each.info() for each in listed[:_LISTED_MAX])
 
     def forget(self, batch: StoredBatch) -> None:
         """Delete a batch with its outcomes. Its open jobs become plain messages. It must have no pending run."""
@@ -387,7 +440,7 @@ class QueueBatches:
         if not all(map(self.note_dropped, list(self.by_name.values()))):
             return
         self._swept_us = wall_us
-        size_bytes = sum(each.record.size_bytes for each in self.by_name.values())
+        size_bytes = self.size_bytes
         latest = max(self.by_name.values(), key=_used_us, default=None)
         for batch in self._closed():
             # A batch whose results alone exceed the limit would otherwise go before its submitter wakes up.

@@ -45,6 +45,11 @@ class BatchRecord(Struct):
     failed: JobCount = 0
     size_bytes: _Whole = 0
     largest_bytes: _Whole = 0
+    began_us: _Whole | None = None
+    """None in a record of release 0.16."""
+    awaits_channel: bool = False
+    """Whether its submitter has named a channel that has not been seen since."""
+    is_cancelled: bool = False
 
 
 class RunRecord(Struct, frozen=True):
@@ -132,6 +137,8 @@ class StoredBatch:
             finished=record.finished,
             failed=record.failed,
             failing=len(self.failing),
+            bytes=record.size_bytes,
+            is_cancelled=record.is_cancelled,
         )
 
 

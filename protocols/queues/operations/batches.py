@@ -67,6 +67,10 @@ class BatchPage(AdminReply, frozen=True, kw_only=True):
     partitions: Whole = 1
     away: dict[str, str] = field(default_factory=dict[str, str])
     """By partition, why a shard of a distributed queue is missing from this reply."""
+    age_s: float | None = None
+    """How long ago its first jobs were submitted."""
+    is_cancelled: bool = False
+    """Whether it takes no further jobs."""
 
 
 class JobsSubmitted(AdminReply, frozen=True, kw_only=True):
@@ -78,6 +82,12 @@ class JobsSubmitted(AdminReply, frozen=True, kw_only=True):
 
 class BatchForgotten(AdminReply, frozen=True, kw_only=True):
     """The batch is deleted."""
+
+    was_known: bool = False
+
+
+class BatchCancelled(AdminReply, frozen=True, kw_only=True):
+    """The batch's waiting jobs are dropped."""
 
     was_known: bool = False
 
@@ -99,7 +109,7 @@ class SubmitJobs(BatchRequest[JobsSubmitted], frozen=True, kw_only=True, tag="su
     total: JobCount | None = None
     """The jobs of the whole batch, if it comes in parts."""
     digest: BatchDigest = ""
-    """Needed with ``total``: a hash of all bodies in hexadecimal, by which other bodies are refused."""
+    """Needed with ``total``: a hexadecimal hash of all bodies, headers, key and tags, by which others are refused."""
     channel: str = ""
     """The channel whose workers give the results. Needed if the queue has several."""
     key: str = ""
@@ -112,7 +122,7 @@ class SubmitJobs(BatchRequest[JobsSubmitted], frozen=True, kw_only=True, tag="su
 class ReadOutcomes(BatchRequest[BatchPage], frozen=True, kw_only=True, tag="outcomes"):
     """Read the state of a batch and the outcomes of its jobs, in the order in which they ended."""
 
-    after: Annotated[str, Meta(pattern="^([0-9]{1,18}:[0-9]{1,18},?)*$")] = ""
+    after: Annotated[str, Meta(pattern="^([0-9]{1,18}:[0-9]{1,18}(,|$))*$")] = ""
     """From the last reply."""
     count: Annotated[int, Meta(ge=0, le=OUTCOMES_MAX)] = OUTCOMES_MAX
     digest: BatchDigest = ""
@@ -121,6 +131,18 @@ class ReadOutcomes(BatchRequest[BatchPage], frozen=True, kw_only=True, tag="outc
 
 class ForgetBatch(BatchRequest[BatchForgotten], frozen=True, kw_only=True, tag="forget_batch"):
     """Delete a batch with its outcomes. Its open jobs still run."""
+
+
+class CancelBatch(BatchRequest[BatchCancelled], frozen=True, kw_only=True, tag="cancel_batch"):
+    """End the waiting jobs of a batch as dropped. Jobs that workers hold may finish, but are not delivered again."""
+
+
+class DeleteAnyBatch(QueueRequest[BatchForgotten], frozen=True, kw_only=True, tag="delete_any_batch"):
+    """Delete any member's batch with its outcomes. Its open jobs still run."""
+
+    batch: BatchName
+    member: Submitter = ""
+    """The peer id of its submitter. Needed if several members have a batch of that name."""
 
 
 def positions_of(after: str) -> dict[int, int]:

@@ -508,7 +508,7 @@ def test_a_distributed_queue_counts_all_shards_and_says_which_part_of_an_action_
         look(page, "replayed-in-part")
         show(page, "queue?realm=zoo&name=orders", "unreachable")
         click(page, "Pause the queue")
-        expect(alert).to_contain_text(re.compile("“Pause the queue” did not complete: .* are already paused"))
+        expect(alert).to_contain_text(re.compile("“Pause the queue” did not complete: the change is recorded"))
         expect(alert).not_to_contain_text("stream send")
     finally:
         pair.start_web_again()

@@ -149,7 +149,7 @@ async def test_a_producer_and_a_handler_keep_the_order_of_a_key(program):
     assert seen == [*BODIES, b"last"]
 
 
-@covers(QueueHandle="submit_many map delete_batch")
+@covers(QueueHandle="submit_many map cancel_batch delete_batch")
 async def test_a_batch_returns_the_outcome_of_each_job(program):
     queue = await program.queues.create("batches")
 
@@ -165,6 +165,10 @@ async def test_a_batch_returns_the_outcome_of_each_job(program):
     await queue.delete_batch("left")
     with pytest.raises(QueueMessageNotFoundError):
         await queue.delete_batch("left")
+    async with queue.submit_many(BODIES, name="one") as one, queue.submit_many(BODIES) as other:
+        await queue.cancel_batch("one")
+        await other.cancel()
+        assert {job.exception().status for batch in (one, other) async for job in batch} == {"dropped"}
 
 
 @covers(NodeQueues="simple_consumer", QueueHandle="simple_consumer", SimpleConsumer="receive ack change_invisible")

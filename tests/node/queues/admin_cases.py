@@ -53,6 +53,8 @@ VALID: Final[dict[str, dict[str, object]]] = {
     },
     "outcomes": {"queue": "jobs", "batch": "scan", "after": "0:1"},
     "forget_batch": {"queue": "jobs", "batch": "scan"},
+    "cancel_batch": {"queue": "jobs", "batch": "scan"},
+    "delete_any_batch": {"queue": "jobs", "batch": "scan", "member": "other"},
     "seek": {"queue": "jobs", "channel": "a", "to": 0.0, "keep_unfinished": True, "dry_run": True},
     "message_size": {"queue": "jobs", "message_bytes_max": 5_000_000},
     "retain": {"queue": "jobs", "retention_s": 5.0, "retention_items": 5, "retention_bytes": 5},

@@ -5,9 +5,18 @@ from random import Random
 import pytest
 import trio
 
-from dep2p import JobError, RejectMessage
+from dep2p import InvalidBodyError, JobError, RejectMessage
 from dep2p.calls.queues import job_batch
-from dep2p.errors import MessageTooLargeError, QueueExistsError, QueueMessageNotFoundError, QueueNotFoundError
+from dep2p.errors import (
+    ChannelNotFoundError,
+    MessageTooLargeError,
+    QueueAccessError,
+    QueueExistsError,
+    QueueMessageNotFoundError,
+    QueueNotFoundError,
+)
+from dep2p.node.queues.service import submitted_jobs
+from dep2p.protocols.queues.operations.batches import DeleteAnyBatch, SubmitJobs
 from dep2p.testing import MemoryRealm, open_nodes
 from tests.node.queues.distributed.distributed_setup import cluster, make
 from tests.node.queues.distributed.moves_setup import _move
@@ -98,7 +107,7 @@ async def test_bad_input_stores_nothing(members, monkeypatch, autojump_clock):
     jobs = await members[0].create("jobs", {"message_bytes_max": 10})
     for channel in "ab":
         await members[0].create_channel("jobs", channel)
-    with pytest.raises(ValueError, match="at most 3 jobs"):
+    with pytest.raises(ValueError, match="a batch may have at most"):
         await jobs.map(range(4), channel="a")
     with pytest.raises(MessageTooLargeError, match="job 1"):
         await jobs.map([b"", bytes(11)], channel="a")
@@ -193,3 +202,178 @@ def test_results_that_fill_the_disk_end_their_batch_and_stop_no_other_queue():
             await jobs.publish(bytes(500_000))
 
     play(script, machines=1)
+
+
+async def statuses(batch):
+    ended = {job.index: job.exception() async for job in batch}
+    return ["ok" if ended[index] is None else ended[index].status for index in range(batch.total)]
+
+
+async def test_a_name_resumes_only_the_same_call_and_says_so(members, autojump_clock, caplog):
+    jobs = await members[0].create("jobs")
+    call = {"name": "thumbs", "headers": {"width": 640, "height": 480}, "key": "k", "tags": ["a", "b"]}
+    async with jobs.consumer("workers", double):
+        async with jobs.submit_many([1, 2], **call) as batch:
+            await anext(batch)
+        assert "resumes" not in caplog.text
+        await trio.sleep(65)
+        for other in ({"headers": {"width": 1280, "height": 480}}, {"headers": None}, {"key": "l"}, {"tags": ["a"]}):
+            with pytest.raises(QueueExistsError, match="other jobs"):
+                await jobs.map([1, 2], **call | other)
+        same = {"headers": {"height": 480, "width": 640}, "tags": ["b", "a"], "priority": 3}
+        assert await jobs.map([1, 2], result_type=int, **call | same) == [2, 4]
+    assert "'thumbs' resumes one that was submitted 0:01:05 ago" in caplog.text
+
+
+async def test_a_single_request_tells_its_options_apart_and_finds_a_batch_of_0_16(autojump_clock, monkeypatch):
+    async with open_nodes(1) as (node,):
+        jobs = await node.queues.create("jobs")
+
+        def submit(name, size):
+            return node.queues.ask(SubmitJobs(queue="jobs", batch=name, bodies=(b"1",), headers={"size": size}))
+
+        with monkeypatch.context() as older:
+            older.setattr(submitted_jobs, "call_digest", lambda of_bodies, *_options: of_bodies)
+            await submit("old", 640)
+        assert [(await submit(name, 640)).already for name in ("old", "new", "new")] == [True, False, True]
+        with pytest.raises(ValueError, match="other jobs"):
+            await submit("new", 1280)
+        async with jobs.consumer("workers", double):
+            assert await jobs.map([b"1"], name="old", headers={"size": 640}) == [b"2"]
+
+
+@pytest.mark.parametrize("mode", ["normal", "fifo"])
+@pytest.mark.parametrize("shards", [0, 2])
+async def test_a_cancelled_batch_drops_what_waits_or_fails_and_leaves_other_jobs(autojump_clock, mode, shards):
+    async with cluster(3) as nodes:
+        broker, user = nodes.sides[0], nodes.sides[2]
+        await broker.queues.create("jobs", {"items_max": 12}, nodes=[each.peer for each in nodes.sides[:shards]])
+        jobs, runs = user.at(broker).queue("jobs"), []
+
+        async def work(number: int) -> int:
+            runs.append(number)
+            await trio.sleep(10)
+            if len(runs) == 2 and number == runs[1] and mode == "normal":
+                raise ValueError("it would be tried again")
+            return number
+
+        async with jobs.consumer("workers", work, mode=mode, concurrency=2), jobs.submit_many(range(40)) as batch:
+            await jobs.publish(99)
+            await trio.sleep(5)
+            await jobs.cancel_batch(batch.name)
+            assert [each.is_cancelled for each in (await jobs.info()).batches] == [True]
+            ended = await statuses(batch)
+            await trio.sleep(100)
+        assert len(runs) == 3 and 99 in runs and (await jobs.info()).messages == 0
+        finished = [each for each in runs if each != 99 and (mode == "fifo" or each != runs[1])]
+        assert ended == ["ok" if index in finished else "dropped" for index in range(40)]
+
+
+@pytest.mark.parametrize("has_channel", [False, True])
+async def test_a_cancellation_needs_no_worker_and_outlasts_a_restart(autojump_clock, has_channel):
+    async with cluster(1) as nodes:
+        queues = nodes.sides[0].queues
+        jobs = await queues.create("jobs")
+        await jobs.publish(b"before")
+        if has_channel:
+            await queues.create_channel("jobs", "workers")
+        async with jobs.submit_many(range(5_000), name="scan", delay_s=5) as batch:
+            await jobs.publish(b"after")
+            await batch.cancel()
+        await nodes.kill(0)
+        await nodes.restart(0)
+        jobs, runs = nodes.sides[0].queues.queue("jobs"), []
+
+        async def note(message):
+            runs.append(message.body)
+
+        async with jobs.consumer("workers", note), jobs.submit_many(range(5_000), name="scan") as batch:
+            assert await statuses(batch) == ["dropped"] * 5_000
+            await trio.sleep(10)
+        assert sorted(runs) == [b"after", b"before"] and (await jobs.info()).messages == 0
+        with pytest.raises(QueueMessageNotFoundError):
+            await jobs.cancel_batch("scan")
+
+
+@pytest.mark.parametrize("shards", [0, 2])
+async def test_an_administrator_sees_and_frees_the_results_of_others(autojump_clock, shards):
+    async def render(_message):
+        return bytes(10_000)
+
+    async with cluster(3) as nodes:
+        broker, ann, bob = nodes.sides
+        places = [each.peer for each in nodes.sides[:shards]]
+        jobs = await broker.queues.create("jobs", nodes=places, access={"administer": "owner"})
+        async with jobs.consumer("workers", render):
+            for member, name in ((ann, "scan"), (bob, "scan"), (ann, None)):
+                async with member.at(broker).queue("jobs").submit_many(range(8), name=name) as unnamed:
+                    await trio.sleep(1)
+        info = await jobs.info()
+        assert info.result_bytes == sum(each.bytes for each in info.batches) == pytest.approx(240_000, rel=0.01)
+        with pytest.raises(QueueAccessError):
+            await bob.at(broker).queue("jobs").delete_batch("scan", submitter=ann.peer)
+        with pytest.raises(QueueMessageNotFoundError):
+            await bob.at(broker).queue("jobs").delete_batch(unnamed.name)
+        with pytest.raises(ValueError, match="several members"):
+            await broker.queues.ask(DeleteAnyBatch(queue="jobs", batch="scan"))
+        await jobs.delete_batch(unnamed.name)
+        await jobs.delete_batch("scan", submitter=ann.peer)
+        with pytest.raises(QueueMessageNotFoundError, match="name its submitter"):
+            await jobs.delete_batch("scan")
+        assert [each.submitter for each in (await jobs.info()).batches] == [bob.peer]
+
+
+async def test_a_channel_that_never_comes_is_an_error_and_one_that_is_deleted_drops_its_jobs(members, autojump_clock):
+    jobs = await members[0].create("jobs")
+    async with jobs.submit_many([1], channel="worker") as mistyped, jobs.submit_many([1], channel="first") as batch:
+        await members[0].create_channel("jobs", "first")
+        with pytest.raises(ChannelNotFoundError, match=r"no channel 'worker' \(channels: first\)"):
+            await anext(mistyped)
+        with trio.move_on_after(1):
+            await anext(batch)
+        await members[0].create_channel("jobs", "other")
+        await members[0].delete_channel("jobs", "first")
+        assert await statuses(batch) == ["dropped"]
+
+
+async def test_a_result_of_another_type_names_its_job_and_loses_none(members, autojump_clock):
+    async def score(number: int):
+        return None if number == 2 else 1.5
+
+    jobs = await members[0].create("jobs")
+    async with jobs.consumer("workers", score):
+        with pytest.raises(InvalidBodyError, match="job 2 of the batch 'scores'") as raised:
+            await jobs.map(range(4), name="scores", result_type=float)
+    assert (raised.value.index, raised.value.status) == (2, "wrong_type")
+    assert [each.result() for each in raised.value.jobs if not each.exception()] == [1.5] * 3
+    assert await jobs.map(range(4), name="scores", result_type=float | None) == [1.5, 1.5, None, 1.5]
+
+
+async def test_a_wait_for_room_is_logged_once(members, autojump_clock, caplog):
+    jobs = await members[0].create("jobs", {"items_max": 2})
+    await jobs.publish_many([1, 2], delay_s=70)
+    async with jobs.consumer("workers", double):
+        assert await jobs.map([3], result_type=int) == [6]
+    assert caplog.text.count("waits for room for 1 of its 1 jobs") == 1
+
+
+@pytest.mark.parametrize("away", [0, 1])
+def test_a_batch_that_begins_while_its_broker_or_its_daemon_is_away_waits(away, caplog):
+    async def script(stage):
+        async with stage.program(0, "lab") as host, stage.program(1, "lab") as client, trio.open_nursery() as nursery:
+            await host.queues.of().create("jobs")
+            jobs = client.queues.of().queue("jobs")
+            await jobs.info()
+            await stage.stop(away)
+
+            async def come_back():
+                await trio.sleep(200)
+                await stage.start(away)
+                async with host.queues.of().consumer("jobs", "workers", double):
+                    await trio.sleep_forever()
+
+            nursery.start_soon(come_back)
+            assert await jobs.map([1], result_type=int) == [2]
+            nursery.cancel_scope.cancel()
+
+    play(script, machines=2)

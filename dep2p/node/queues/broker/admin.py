@@ -15,7 +15,7 @@ from dep2p.node.queues.broker.inspector import StoredMessage
 from dep2p.node.queues.broker.interfaces import CaptureHost, DurableNameAdmin
 from dep2p.node.queues.broker.log_reader import LogReader
 from dep2p.node.queues.broker.offset_reader import find_offsets, read_columns
-from dep2p.node.queues.broker.operations.batches import forget_batch, read_outcomes
+from dep2p.node.queues.broker.operations.batches import cancel_batch, forget_batch, read_outcomes, submitter_of
 from dep2p.node.queues.broker.operations.deferred import DeferredMessages
 from dep2p.node.queues.broker.operations.limits import set_limits
 from dep2p.node.queues.broker.receive import ReceivedDelivery, parse_handle
@@ -235,6 +235,16 @@ class BrokerAdmin:
         """Delete a batch of the requester."""
         queue = await self._engine.loaded(self._namespace, request.queue)
         return await forget_batch(self._engine, queue, self._member or request.submitter, request)
+
+    async def cancel_batch(self, request: batches.CancelBatch) -> batches.BatchCancelled:
+        """Cancel a batch of the requester."""
+        queue = await self._engine.loaded(self._namespace, request.queue)
+        return await cancel_batch(self._engine, queue, self._member or request.submitter, request)
+
+    async def delete_any_batch(self, request: batches.DeleteAnyBatch) -> batches.BatchForgotten:
+        """Delete a batch of any member."""
+        queue = await self._engine.loaded(self._namespace, request.queue)
+        return await forget_batch(self._engine, queue, submitter_of(queue, request), request)
 
     async def seek(self, request: admin.SeekChannel) -> admin.SeekOutcome:
         """Move a channel."""
@@ -528,6 +538,8 @@ _METHODS: Final[Mapping[type[AdminRequest[AdminReply]], Callable[[BrokerAdmin, A
     batches.SubmitJobs: BrokerAdmin.submit,
     batches.ReadOutcomes: BrokerAdmin.outcomes,
     batches.ForgetBatch: BrokerAdmin.forget_batch,
+    batches.CancelBatch: BrokerAdmin.cancel_batch,
+    batches.DeleteAnyBatch: BrokerAdmin.delete_any_batch,
     admin.SeekChannel: BrokerAdmin.seek,
     admin.SetRetention: BrokerAdmin.retain,
     admin.ListDeadLetters: BrokerAdmin.dead_letters,

@@ -108,6 +108,7 @@ class QueueInspector:
             unconfirmed=0 if captures is None else captures.unconfirmed(name),
             readers=reader_lags(queue, self._engine.wall_us()),
             batches=queue.batches.infos(),
+            result_bytes=queue.batches.size_bytes,
         )
 
     async def _numbers(self, namespace: str, name: str) -> "_Numbers":

@@ -23,9 +23,11 @@ from dep2p.node.queues.types import UNREACHABLE_ERRORS
 from dep2p.protocols.queues.admin import AdminReply
 from dep2p.protocols.queues.operations.batches import (
     FAILING_MAX,
+    BatchCancelled,
     BatchForgotten,
     BatchPage,
     BatchRequest,
+    CancelBatch,
     ForgetBatch,
     ReadOutcomes,
     SubmitJobs,
@@ -93,14 +95,23 @@ class DistributedBatches:
             message_bytes_max=min((page.message_bytes_max for page in parts), default=0),
             partitions=len(pages) + len(away),
             away={str(partition): problem for partition, problem in away.items()},
+            age_s=max((page.age_s for page in parts if page.age_s is not None), default=None),
+            is_cancelled=any(page.is_cancelled for page in parts),
         )
 
     async def forget(self, request: ForgetBatch) -> BatchForgotten:
         """Delete the batch at each shard that answers. Raises PartitionMovedError if another does not."""
+        return BatchForgotten(was_known=any(each.was_known for each in await self._change_all(request)))
+
+    async def cancel(self, request: CancelBatch) -> BatchCancelled:
+        """Cancel the batch at each shard that answers. Raises PartitionMovedError if another does not."""
+        return BatchCancelled(was_known=any(each.was_known for each in await self._change_all(request)))
+
+    async def _change_all[R: AdminReply](self, request: BatchRequest[R]) -> list[R]:
         replies, away = await self._ask_all(lambda _partition: request)
         for partition, problem in away.items():
             raise PartitionMovedError(f"the partition {partition} still has its part of the batch: {problem}")
-        return BatchForgotten(was_known=any(each.was_known for each in replies.values()))
+        return list(replies.values())
 
     async def _ask_all[R: AdminReply](
         self, request_for: Callable[[int], BatchRequest[R]]

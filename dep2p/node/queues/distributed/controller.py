@@ -30,7 +30,6 @@ from dep2p.errors import (
 from dep2p.node.queues.access import Rights, parse_access
 from dep2p.node.queues.broker.admin import expanded
 from dep2p.node.queues.broker.engine import QueueEngine
-from dep2p.node.queues.broker.operations.limits import check_timeouts
 from dep2p.node.queues.broker.ownership import StoreOwnership
 from dep2p.node.queues.distributed.adoption import ShardAdoption
 from dep2p.node.queues.distributed.barrier_watch import announce_workers, watch_barriers
@@ -44,6 +43,7 @@ from dep2p.node.queues.distributed.failover_sync import (
     who_of,
 )
 from dep2p.node.queues.distributed.moves import PartitionMoves, former_locations, require_unfrozen
+from dep2p.node.queues.distributed.partial_change import with_what_follows
 from dep2p.node.queues.distributed.pending_deletions import PendingDeletions
 from dep2p.node.queues.distributed.repair import ShardRepair, channel_differences, with_problem
 from dep2p.node.queues.distributed.shard_client import ShardClient, all_locations
@@ -79,21 +79,21 @@ from dep2p.protocols.queues.admin import (
     QueueRequest,
     QueueRoute,
     ReplayDeadLetters,
-    ResumeQueue,
     SeekChannel,
     SeekOutcome,
     ServeRange,
-    SetRetention,
     ShardInfo,
     operation_of,
 )
 from dep2p.protocols.queues.chosen_options import chosen_in, given_in_request
 from dep2p.protocols.queues.flow.limits import NO_QUEUE_LIMITS, share_of
+from dep2p.protocols.queues.jobs import only_submitter
 from dep2p.protocols.queues.names import is_ephemeral, is_shard_of, shard_name
+from dep2p.protocols.queues.operations.batches import BatchForgotten, DeleteAnyBatch
 from dep2p.protocols.queues.operations.catalog import OPERATIONS, Pacing
 from dep2p.protocols.queues.operations.copies import LocateChannel
 from dep2p.protocols.queues.operations.deferred import CancelDeferred, ListDeferred, RescheduleDeferred
-from dep2p.protocols.queues.operations.limits import LimitChannel, LimitQueue, SetMessageSize
+from dep2p.protocols.queues.operations.limits import LimitChannel, LimitQueue
 from dep2p.protocols.queues.operations.moves import MovePartition, ReplacePartition
 from dep2p.protocols.queues.operations.offsets import DescribeProducer, FindOffsets, ReadColumns
 from dep2p.protocols.queues.operations.schedules import DeleteSchedule, ListSchedules, SetSchedule
@@ -478,31 +478,63 @@ class QueueController:
             return await self._delete(queue, request, perform_locally)
         if isinstance(request, CreateChannel):
             return await self._create_channel(queue, request, perform_locally)
-        if isinstance(request, LimitQueue | LimitChannel):
-            check_timeouts(queue, request)
-        sets_time_limit = isinstance(request, LimitQueue) and request.msg_timeout_max_s is not None
-        drops = isinstance(request, EmptyQueue | DeleteChannel)
-        if sets_time_limit or drops or isinstance(request, SeekChannel | SetRetention | SetMessageSize):
-            await self._reach_others({location.node: location.shard for location in all_locations(queue).values()})
+        if isinstance(request, DeleteAnyBatch):
+            return await self._delete_batch(queue, request, perform_locally)
+        if not isinstance(request, EmptyQueue | DeleteChannel | SeekChannel):
+            return await self._change_setting(queue, request, perform_locally)
+        await self._reach_others({location.node: location.shard for location in all_locations(queue).values()})
         if isinstance(request, SeekChannel):
             return await self._seek(queue, request)
-        if isinstance(request, EmptyQueue):
-            dropped = await self._shards.ask_all(
-                queue,
-                lambda location: replace(request, queue=location.shard),
-                gone=MessageCount(messages=0),
-                effect=("the messages", "deleted"),
-            )
-            await perform_locally(request)
-            return MessageCount(messages=sum(each.messages for each in dropped.values()))
-        done: AdminReply = Done()
+        if isinstance(request, DeleteChannel):
+            return await self._delete_channel(queue, request, perform_locally)
+        dropped = await self._shards.ask_all(
+            queue,
+            lambda location: replace(request, queue=location.shard),
+            gone=MessageCount(messages=0),
+            effect=("the messages", "deleted"),
+        )
+        await perform_locally(request)
+        return MessageCount(messages=sum(each.messages for each in dropped.values()))
+
+    async def _change_setting(
+        self, queue: Queue, request: QueueRequest[AdminReply], perform_locally: "PerformLocally"
+    ) -> AdminReply:
+        """Record a change here first. The repair gives each shard what is recorded, so it would undo anything else."""
         of_shard = request
         if isinstance(request, LimitQueue | LimitChannel):
             of_shard = replace(request, limits=share_of(request.limits, len(all_locations(queue))))
-        await self._shards.ask_all(
-            queue, lambda location: replace(of_shard, queue=location.shard), gone=done, effect=_effect_of(request)
+        reply = await perform_locally(request)
+        try:
+            await self._shards.ask_all(queue, lambda location: replace(of_shard, queue=location.shard), gone=reply)
+        except Dep2pError as error:
+            self._repair.catch_up(queue)
+            raise with_what_follows(error) from error
+        return reply
+
+    async def _delete_channel(self, queue: Queue, request: DeleteChannel, perform_locally: "PerformLocally") -> Done:
+        """Delete a channel here first, or the repair would make it anew at shards that have lost its position."""
+        reply, locations = await perform_locally(request), list(all_locations(queue).values())
+        self._pending_deletions.remember(locations, request.channel)
+        try:
+            await self._shards.ask_all(queue, lambda location: replace(request, queue=location.shard), gone=reply)
+        except Dep2pError as error:
+            raise with_what_follows(error) from error
+        self._pending_deletions.forget(locations, request.channel)
+        return reply
+
+    async def _delete_batch(
+        self, queue: Queue, request: DeleteAnyBatch, perform_locally: "PerformLocally"
+    ) -> BatchForgotten:
+        if not request.member:  # each shard may know only one of several
+            info = await self._inspector.totals(queue, await perform_locally(DescribeQueue(queue=queue.name)))
+            request = replace(request, member=only_submitter(request.batch, info.batches))
+        found = await self._shards.ask_all(
+            queue,
+            lambda location: replace(request, queue=location.shard),
+            gone=BatchForgotten(),
+            effect=("the batch's outcomes", "deleted"),
         )
-        return await perform_locally(request)
+        return BatchForgotten(was_known=any(each.was_known for each in found.values()))
 
     async def _seek(self, queue: Queue, request: SeekChannel) -> SeekOutcome:
         queue.channel(request.channel)
@@ -761,19 +793,6 @@ class PerformLocally(Protocol):
     async def __call__[R: AdminReply](self, request: AdminRequest[R]) -> R:
         """See `BrokerAdmin.perform`."""
         ...
-
-
-def _effect_of(request: QueueRequest[AdminReply]) -> tuple[str, str]:
-    """Return the words for a change that only some shards have made."""
-    match request:
-        case DeleteChannel():
-            return "the channel's messages and dead letters", "deleted"
-        case PauseQueue():
-            return "the deliveries", "paused"
-        case ResumeQueue():
-            return "the deliveries", "resumed"
-        case _:
-            return "the settings", "changed"
 
 
 def _needs_no_shard(queue: Queue, request: QueueRequest[AdminReply]) -> bool:

@@ -22,3 +22,12 @@ def with_what_is_done(error: Exception, what: str, done: str, replies: Mapping[i
         f"{what}{amount} of {partitions} are already {done}, and those of the others may be. "
         f"Repeat it when this is fixed: {error}",
     )
+
+
+def with_what_follows(error: Dep2pError) -> Dep2pError:
+    """Return the error of a shard, for a change that the controller has recorded."""
+    return reworded(
+        error,
+        "the change is recorded, and in force at each shard that has answered. The others get it soon after their "
+        f"nodes are back: {error}",
+    )

@@ -4,6 +4,7 @@ The controller's definition of a queue counts: each shard gets its range, channe
 deletes a message unless an operator has asked for a replacement. Reasons: docs/design/ordering.md.
 """
 
+import itertools
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
@@ -15,6 +16,7 @@ import trio
 from msgspec.structs import replace
 
 from dep2p.base.concurrency.contained import run_contained
+from dep2p.base.flag import Flag
 from dep2p.errors import (
     Dep2pError,
     NotMemberError,
@@ -62,6 +64,8 @@ CHECK_S: Final = 30.0
 """Seconds between two comparisons of each shard with its queue."""
 _FIRST_TRIES_S: Final = (0.5, 1.0, 2.0, 4.0, 8.0)
 """Pauses before the tries of the first comparison. A restored controller blocks publishers until that succeeds."""
+_FOLLOW_S: Final = 0.25
+"""How soon the return of a node is noticed whose shard has missed a change."""
 _REPAIR_S: Final = 10.0
 """The time for the repair of one shard, during which its queue takes no other change. The next round goes on."""
 
@@ -104,13 +108,47 @@ class ShardRepair:
         self._deletions = deletions
         self._moves = moves
         self._problems: WeakKeyDictionary[Queue, dict[int, ShardProblem]] = WeakKeyDictionary()
+        self._behind: dict[tuple[Queue, int], bool] = {}
+        """The partitions that may lack a change, each with whether a task waits for its node."""
+        self._is_behind = Flag(trio.Event)
 
     def problems(self, queue: Queue) -> dict[int, ShardProblem]:
         """Return by partition what the last comparison has left to an operator."""
         return self._problems.setdefault(queue, {})
 
+    def catch_up(self, queue: Queue) -> None:
+        """Repair each shard of a queue as soon as its node answers, since one has missed a change."""
+        for partition in queue.locations:
+            self._behind.setdefault((queue, partition), False)
+        self._is_behind.set()
+
     async def run(self, realm_id: RealmId) -> None:
         """Compare and repair the queues of the realm, in one term."""
+        self._behind.clear()  # the first round compares all
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._run_rounds, realm_id)
+            while True:
+                self._is_behind.clear()
+                for queue, partition in [key for key, is_followed in self._behind.items() if not is_followed]:
+                    self._behind[queue, partition] = True
+                    follow = partial(self._follow, queue, partition)
+                    nursery.start_soon(run_contained, follow, f"the repair of the queue {queue.name!r}")
+                await self._is_behind.wait()
+
+    async def _follow(self, queue: Queue, partition: int) -> None:
+        try:
+            for tries in itertools.count(1):
+                if queue.is_deleted or await self._check(queue, partition):
+                    return
+                is_connected = self._shards.is_connected(queue.locations[partition].node)
+                await trio.sleep(min(CHECK_S, _FOLLOW_S * (tries if is_connected else 1)))
+                with trio.move_on_after(CHECK_S):
+                    while not self._shards.is_connected(queue.locations[partition].node):  # noqa: ASYNC110
+                        await trio.sleep(_FOLLOW_S)
+        finally:
+            self._behind.pop((queue, partition), None)
+
+    async def _run_rounds(self, realm_id: RealmId) -> None:
         pauses_s: Sequence[float] = _FIRST_TRIES_S
         while True:
             async with trio.open_nursery() as nursery:

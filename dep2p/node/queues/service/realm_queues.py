@@ -9,7 +9,14 @@ from typing import Final, Protocol, cast
 import trio
 from msgspec.structs import replace
 
-from dep2p.errors import Dep2pError, MessageTooLargeError, QueueExistsError, QueueIsDistributedError, QueueNotFoundError
+from dep2p.errors import (
+    Dep2pError,
+    MessageTooLargeError,
+    ProtocolError,
+    QueueExistsError,
+    QueueIsDistributedError,
+    QueueNotFoundError,
+)
 from dep2p.node.queues.access import Rights
 from dep2p.node.queues.broker.admin import BrokerAdmin
 from dep2p.node.queues.broker.engine import QueueEngine
@@ -37,8 +44,9 @@ from dep2p.protocols.queues.admin import (
     ReceiveMessages,
     operation_of,
 )
+from dep2p.protocols.queues.jobs import digest_of
 from dep2p.protocols.queues.names import check_name, parse_message_id
-from dep2p.protocols.queues.operations.batches import ForgetBatch, JobsSubmitted, ReadOutcomes, SubmitJobs
+from dep2p.protocols.queues.operations.batches import CancelBatch, ForgetBatch, JobsSubmitted, ReadOutcomes, SubmitJobs
 from dep2p.protocols.queues.operations.catalog import OPERATIONS
 from dep2p.protocols.queues.operations.consumers import CheckConsumers
 from dep2p.protocols.queues.rights import Right
@@ -158,7 +166,7 @@ class RealmQueues(Queues):
 
     async def _ask_stored[R: AdminReply](self, request: AdminRequest[R]) -> R:
         seen: object = request
-        if isinstance(seen, SubmitJobs | ReadOutcomes | ForgetBatch):
+        if isinstance(seen, SubmitJobs | ReadOutcomes | ForgetBatch | CancelBatch):
             return cast(R, await self._ask_about_batch(seen))
         if isinstance(seen, SIMPLE_REQUESTS):
             return cast(R, await self._ask_to_consume(seen))
@@ -169,18 +177,19 @@ class RealmQueues(Queues):
             request.queue, lambda queue: queue.simple.ask(request), lambda: self.ask_broker(request)
         )
 
-    async def _ask_about_batch(self, given: SubmitJobs | ReadOutcomes | ForgetBatch) -> AdminReply:
+    async def _ask_about_batch(self, given: SubmitJobs | ReadOutcomes | ForgetBatch | CancelBatch) -> AdminReply:
         request = replace(given, submitter="" if self._service is None else self._service.peer_id)
         if isinstance(request, SubmitJobs):
             return await self._submit(request)
-        if isinstance(read := request, ReadOutcomes):
-            return await self._at_partitions(
-                read.queue, lambda queue: queue.batches.read(read), lambda: self.ask_broker(read)
-            )
-        forget = read
-        return await self._at_partitions(
-            forget.queue, lambda queue: queue.batches.forget(forget), lambda: self.ask_broker(forget)
-        )
+
+        async def at_shards(queue: DistributedQueue) -> AdminReply:
+            if isinstance(request, ReadOutcomes):
+                return await queue.batches.read(request)
+            if isinstance(request, CancelBatch):
+                return await queue.batches.cancel(request)
+            return await queue.batches.forget(request)
+
+        return await self._at_partitions(request.queue, at_shards, lambda: self.ask_broker(request))
 
     async def _submit(self, request: SubmitJobs) -> JobsSubmitted:
         name, messages = request.queue, messages_of(request)
@@ -195,7 +204,20 @@ class RealmQueues(Queues):
             )
         except QueueExistsError:
             return JobsSubmitted(already=True)
+        except ValueError, ProtocolError:
+            if request.digest or not await self._is_stored_by_bodies(request):
+                raise
+            return JobsSubmitted(already=True)
         return JobsSubmitted()
+
+    async def _is_stored_by_bodies(self, request: SubmitJobs) -> bool:
+        """Whether the queue has these jobs from release 0.16, whose digest covers only the bodies."""
+        read = ReadOutcomes(queue=request.queue, batch=request.batch, count=0, digest=digest_of(request.bodies))
+        try:
+            page = await self._ask_stored(read)
+        except QueueExistsError:
+            return False
+        return bool(page.taken) and request.channel in ("", page.channel)
 
     async def _at_partitions[T](
         self, name: str, at_shards: Callable[[DistributedQueue], Awaitable[T]], at_broker: Callable[[], Awaitable[T]]

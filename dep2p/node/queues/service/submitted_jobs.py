@@ -2,7 +2,7 @@
 
 from dep2p.base.encoding.json_values import decode_headers
 from dep2p.protocols.queues.attributes import decode_attributes, encode_options, with_jobs
-from dep2p.protocols.queues.jobs import JobsHeader, digest_of
+from dep2p.protocols.queues.jobs import JobsHeader, call_digest, digest_of
 from dep2p.protocols.queues.operations.batches import SubmitJobs
 from dep2p.protocols.queues.wire.frames import WireMessage
 
@@ -15,7 +15,7 @@ def messages_of(request: SubmitJobs) -> list[WireMessage]:
     total = len(bodies) if request.total is None else request.total
     if request.first + len(bodies) > total:
         raise ValueError(f"{len(bodies)} jobs from the index {request.first} on do not fit a total of {total}")
-    digest = request.digest or digest_of(bodies)
+    digest = request.digest or call_digest(digest_of(bodies), request.key, request.tags, request.headers)
     jobs = JobsHeader(request.submitter, request.batch, digest, request.channel, total, request.first, len(bodies))
     options = encode_options(
         key=request.key,

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from dep2p import RejectMessage
+from dep2p import ChannelLimits, QueueLimits, RejectMessage
 from dep2p.node.queues.distributed.shard_client import ShardClient
 from dep2p.node.queues.types import UNREACHABLE_ERRORS
 from dep2p.protocols.queues.admin import (
@@ -65,11 +65,17 @@ async def test_the_error_says_what_is_gone_if_a_node_fails_in_between(autojump_c
         queues = await fill(nodes)
         with monkeypatch.context() as patched:
             patched.setattr(ShardClient, "reach", reach_and_kill)
-            with pytest.raises(UNREACHABLE_ERRORS, match=rf"{what} of partition \d+ are already deleted"):
+            is_recorded = isinstance(DELETIONS[what], DeleteChannel)
+            said = "is recorded" if is_recorded else rf"{what} of partition \d+ are already deleted"
+            with pytest.raises(UNREACHABLE_ERRORS, match=said):
                 await queues.ask(DELETIONS[what])
         await nodes.restart(1)
         await trio.sleep(60)
-        await queues.ask(DELETIONS[what])
+        if is_recorded:
+            for side in nodes.sides:
+                assert [each.name for each in (await side.queues.info(shards(side)[0])).channels] == ["waiting"]
+        else:
+            await queues.ask(DELETIONS[what])
 
 
 async def test_a_replay_and_a_pause_say_which_shards_they_have_reached(autojump_clock):
@@ -78,7 +84,48 @@ async def test_a_replay_and_a_pause_say_which_shards_they_have_reached(autojump_
         await nodes.kill(1)
         with pytest.raises(UNREACHABLE_ERRORS, match=r"dead letters \(3\) of partition \d+ are already replayed"):
             await queues.ask(ReplayDeadLetters(queue="jobs", channel="dead", all=True))
-        with pytest.raises(UNREACHABLE_ERRORS, match=r"deliveries of partition \d+ are already paused"):
+        with pytest.raises(UNREACHABLE_ERRORS, match="is recorded"):
             await queues.ask(PauseQueue(queue="jobs", channel="dead"))
         channel = (await queues.info(shards(nodes.sides[0])[0])).channel("dead")
         assert (channel.ready, channel.dead, channel.is_paused) == (3, 0, True)
+
+
+CHANGES = {
+    "pause": (lambda queues: queues.pause("jobs", "waiting"), lambda info: info.channel("waiting").is_paused),
+    "pause all": (lambda queues: queues.pause_all("jobs"), lambda info: info.is_paused),
+    "resume": (lambda queues: queues.resume("jobs", "dead"), lambda info: not info.channel("dead").is_paused),
+    "rate": (
+        lambda queues: queues.set_limits("jobs", QueueLimits(publish_per_s=8)),
+        lambda info: info.limits.publish_per_s == 4,
+    ),
+    "time limit": (
+        lambda queues: queues.set_limits("jobs", msg_timeout_max_s=7_200),
+        lambda info: info.options.msg_timeout_max_s == 7_200,
+    ),
+    "attempts": (
+        lambda queues: queues.set_channel_limits("jobs", "dead", ChannelLimits(max_attempts=9)),
+        lambda info: info.max_attempts_of("dead") == 9,
+    ),
+    "retention": (
+        lambda queues: queues.set_retention("jobs", retention_items=7),
+        lambda info: info.options.retention_items == 7,
+    ),
+    "size": (lambda queues: queues.set_message_size("jobs", 77), lambda info: info.options.message_bytes_max == 77),
+}
+
+
+@pytest.mark.parametrize("name", CHANGES)
+async def test_a_change_holds_while_a_node_is_down_and_reaches_it_when_it_returns(autojump_clock, name):
+    change, is_in_force = CHANGES[name]
+    async with cluster(2) as nodes:
+        queues = await fill(nodes)
+        await queues.pause("jobs", "dead")
+        await nodes.kill(1)
+        with pytest.raises(UNREACHABLE_ERRORS, match="is recorded"):
+            await change(queues)
+        await trio.sleep(70)
+        assert is_in_force(await queues.info(shards(nodes.sides[0])[0]))
+        await nodes.restart(1)
+        await nodes.sides[1].at(nodes.sides[0]).listing()  # a member dials the others when it starts
+        await trio.sleep(2.5)
+        assert is_in_force(await nodes.sides[1].queues.info(shards(nodes.sides[1])[0]))

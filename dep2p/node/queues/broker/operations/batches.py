@@ -1,4 +1,4 @@
-"""Reads and deletes a member's batch at the broker."""
+"""Reads, cancels and deletes a member's batch at the broker."""
 
 from functools import partial
 from itertools import islice
@@ -10,12 +10,15 @@ from dep2p.errors import OverloadedError, QueueExistsError
 from dep2p.node.queues.broker.interfaces import EngineCore
 from dep2p.protocols.queues.admin import ANSWER_BYTES
 from dep2p.protocols.queues.batches.stored import BatchRecord, StoredBatch, batch_name, ended_job
-from dep2p.protocols.queues.jobs import other_jobs_text
+from dep2p.protocols.queues.jobs import only_submitter, other_jobs_text
 from dep2p.protocols.queues.operations.batches import (
     FAILING_MAX,
     OUTCOMES_MAX,
+    BatchCancelled,
     BatchForgotten,
     BatchPage,
+    CancelBatch,
+    DeleteAnyBatch,
     EndedJob,
     FailingJob,
     ForgetBatch,
@@ -35,7 +38,7 @@ def page_items(record: BatchRecord) -> int:
 
 
 async def read_outcomes(engine: EngineCore, queue: Queue, submitter: str, request: ReadOutcomes) -> BatchPage:
-    """Return a batch's state and next outcomes. Raises QueueExistsError, PartitionMovedError, StoreError."""
+    """Return a batch's state and next outcomes. Raises QueueError, StoreError."""
     queue.require_unfrozen()
     batch, after = (
         queue.batches.by_name.get(batch_name(request.batch, submitter)),
@@ -46,6 +49,7 @@ async def read_outcomes(engine: EngineCore, queue: Queue, submitter: str, reques
         return page
     if request.digest not in ("", batch.record.digest):
         raise QueueExistsError(other_jobs_text(request.batch))
+    queue.batches.require_channel(batch)
     batch.read_us = engine.wall_us()
     engine.registry.at(batch.read_us)
     has_all_drops = queue.batches.note_dropped(batch)
@@ -93,12 +97,36 @@ def _with_state(page: BatchPage, queue: Queue, batch: StoredBatch) -> BatchPage:
         failing=tuple(FailingJob(*each) for each in islice(batch.failing.items(), FAILING_MAX)),
         failing_count=len(batch.failing),
         channel=queue.batches.channel_of(batch),
+        age_s=max(0, batch.read_us - (batch.record.began_us or batch.record.changed_us)) / 1e6,
+        is_cancelled=batch.record.is_cancelled,
         # Jobs that wait for their commit look missing, and their submitter would send them to another shard too.
         room_items=0 if batch.pending else page.room_items,
     )
 
 
-async def forget_batch(engine: EngineCore, queue: Queue, submitter: str, request: ForgetBatch) -> BatchForgotten:
+async def cancel_batch(engine: EngineCore, queue: Queue, submitter: str, request: CancelBatch) -> BatchCancelled:
+    """End the waiting jobs of a batch. Raises PartitionMovedError, StoreError."""
+    queue.require_unfrozen()
+    if (batch := queue.batches.by_name.get(batch_name(request.batch, submitter))) is None:
+        return BatchCancelled()
+    queue.batches.cancel(batch)
+    await engine.flush()  # and with it the jobs that were waiting for their commit
+    is_done = False
+    while not is_done and queue.move.takes and queue.batches.by_name.get(batch.name) is batch:
+        is_done = queue.batches.note_dropped(batch)
+        await engine.flush()
+    return BatchCancelled(was_known=True)
+
+
+def submitter_of(queue: Queue, request: DeleteAnyBatch) -> str:
+    """Return the member whose batch an administrator means. Raises ``ValueError`` if it could be several."""
+    infos = [each.info() for each in queue.batches.by_name.values()]
+    return request.member or only_submitter(request.batch, infos)
+
+
+async def forget_batch(
+    engine: EngineCore, queue: Queue, submitter: str, request: ForgetBatch | DeleteAnyBatch
+) -> BatchForgotten:
     """Delete a batch. Raises OverloadedError, PartitionMovedError, StoreError."""
     queue.require_unfrozen()
     batch = queue.batches.by_name.get(batch_name(request.batch, submitter))
