@@ -183,7 +183,7 @@ class FailRule:
     @classmethod
     def parse(cls, text: str, *, may_be_relative: bool = True) -> Self:
         """Read a rule. Raises ``ValueError``."""
-        found = re.fullmatch(r"\s*(.+?)\s*([<>]=?)\s*([+-]?)(\d+\.?\d*|\.\d+)(%?)\s*", text)
+        found = re.fullmatch(r"(.*?\S)\s*+([<>]=?)\s*+([+-]?)(\d++\.?\d*+|\.\d+)(%?)", text.strip())
         if found is None:
             raise ValueError(f"{text} is not a rule: write 'latency_p99_ms>200' or 'reliability<99.9%', in quotes")
         figure, comparison, sign, number, percent = found.groups()

@@ -35,7 +35,7 @@ EXIT_MEANINGS: Final = {
     EXIT_REFUSED: "refused by the other side, or not allowed",
     EXIT_INTERRUPTED: "interrupted (Ctrl-C)",
 }
-_NOT_UTF_8: Final = re.compile(r"(\w+) must be text that UTF-8 can encode|surrogates not allowed")
+_NOT_UTF_8: Final = re.compile(r"\b(\w+) must be text that UTF-8 can encode|surrogates not allowed")
 _ADVICE_FOR_PYTHON: Final = re.compile(r'\. [^.]*on_no_peers="queue"[^.]*$')
 """The last sentence of an error about missing subscribers. The line ``try:`` has the command's own option."""
 

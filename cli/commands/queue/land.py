@@ -32,7 +32,7 @@ lazy from dep2p.spark_analytics.request import AnalysisRequest
 lazy from dep2p.traces.places import PlaceError
 
 _BATCH_ROWS: Final = 1_000_000
-_CONNECTOR_ERROR: Final = r"dep2p\.[\w.]+Error: (.*)"
+_CONNECTOR_ERROR: Final = r"dep2p\.[\w.]{1,200}Error: (.*)"
 """Spark passes on the errors of its Python workers as the texts of tracebacks."""
 
 

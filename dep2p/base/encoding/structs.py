@@ -10,10 +10,10 @@ from msgspec import Struct, inspect
 
 from dep2p.errors.pickling import reduce_error
 
-_AT: Final = re.compile(r"(?P<what>.*?)(?: - at `\$\.?(?P<path>.*)`)?", re.DOTALL)
+_AT: Final = re.compile(r"(?P<what>.*?)(?: - at `\$\.?(?P<path>.*?)`?)?", re.DOTALL)
 _UNKNOWN: Final = re.compile(r"Object contains unknown field `(.*)`", re.DOTALL)
 _MISSING: Final = re.compile(r"Object missing required field `(.*)`", re.DOTALL)
-_STEP: Final = re.compile(r"\.?([^.\[\]]+)|\[[^\]]*\]")
+_STEP: Final = re.compile(r"\.?([^.\[\]]+)|\[[^\[\]]*\]")
 _NAME_CHARS: Final = 80
 
 

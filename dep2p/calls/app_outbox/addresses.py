@@ -11,7 +11,7 @@ from dep2p.calls.app_outbox.connections import POSTGRES, SQLITE
 _NO_FILE: Final = re.compile(r"\s*(:memory:)?$|(?!file:)[^/]{2,}://")
 """Nothing, a database that only the relay would see, or a URL."""
 _LIKE_A_SERVER: Final = re.compile(
-    r"\b(host|hostaddr|port|dbname|user|password|service|server|database|dsn|pwd)\s*=|:.*@|:\d{4,5}$|^postgres(ql)?:",
+    r"\b(host|hostaddr|port|dbname|user|password|service|server|database|dsn|pwd)\s*=|:[^:@]*@|:\d{4,5}$|^postgres(ql)?:",
     re.IGNORECASE,
 )
 """A connection string of libpq or ODBC, or a URL that lacks a part."""

@@ -36,7 +36,7 @@ _PATIENCE: Final = ServerPatience(
     connect_timeout=5, keepalives_idle=5, keepalives_interval=2, keepalives_count=3, tcp_user_timeout=10_000
 )
 _END_WAIT: Final = "select pg_terminate_backend(pid) from pg_stat_activity where pid = %s and wait_event = 'SyncRep'"
-_STANDBYS: Final = re.compile(r"\s*(?:any|first)?\s*(\d+)\s*\(", re.IGNORECASE)
+_STANDBYS: Final = re.compile(r"\s*+(?:any|first)?\s*(\d+)\s*\(", re.IGNORECASE)
 
 
 class _WatchedConnection(psycopg.Connection[TupleRow]):
