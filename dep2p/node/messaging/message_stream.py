@@ -23,7 +23,6 @@ import logging
 import sys
 from collections import deque
 from collections.abc import AsyncIterator
-from functools import cache
 from types import TracebackType
 from typing import Final, Self
 
@@ -31,6 +30,7 @@ import trio
 
 from dep2p.base.arguments import as_bytes
 from dep2p.base.concurrency.wait_queue import Sleeper
+from dep2p.base.system.memory import keep_freed_memory
 from dep2p.control.replies import StreamFlow
 from dep2p.errors import (
     Dep2pError,
@@ -72,15 +72,6 @@ _IN_ITEMS_MAX: Final = 1_024
 _IN_BYTES_MAX: Final = 1_048_576
 _ITEM_OVERHEAD_BYTES: Final = 64
 _OWN_WRITE_BYTES: Final = 16_384
-
-
-@cache
-def _keep_freed_items() -> None:
-    """Make glibc reuse the memory of freed items instead of mapping new pages for each.
-
-    It keeps up to twice the largest block that the process has freed (mallopt(3), M_MMAP_THRESHOLD). So free one.
-    """
-    bytes(2 * _IN_BYTES_MAX)
 
 
 class MessageStream:
@@ -276,7 +267,7 @@ class MessageStream:
 
     def start(self) -> None:
         """Begin to receive."""
-        _keep_freed_items()
+        keep_freed_memory(4 * _IN_BYTES_MAX)
         self._stream.set_receiver(self._on_data, self._on_end)
 
     def _on_data(self, data: bytes | memoryview) -> None:
