@@ -16,6 +16,7 @@ tests=(
     tests/host/transports/test_transports.py                                   # also wsproto, noiseprotocol, protobuf
     tests/host/discovery/test_discovery.py                                     # zeroconf, multiaddr, ifaddr
     tests/protocols/wire                                                       # cbor2, zstandard
+    tests/protocols/messaging/test_file_blocks.py                              # pyfastcdc
     tests/protocols/nsq/test_stream_compression.py                             # cramjam
     tests/node/queues/operations/test_schedules.py                                  # cronsim, tzdata
     tests/cli/test_real_monitor.py::test_top_without_a_terminal_prints_one_view  # textual, rich
