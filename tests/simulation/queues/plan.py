@@ -18,6 +18,7 @@ INVISIBLE_S = 60
 """How long a message stays hidden after a poller has received it."""
 FIRST_LIMIT_S, RAISED_LIMIT_S = 300, 900
 """The ``msg_timeout_max_s`` of a story with a long job, before and after the operator has raised it."""
+THIN_BYTES_PER_S, LARGE_RESULT_BYTES = 8_000, 200_000
 ROOMY = 1_000
 """An ``items_max`` that no story reaches."""
 
@@ -35,6 +36,9 @@ EXTRAS = {
     "default-order": "nobody chooses the queue's order, and a loop has an exclusive channel",
     "patient": "nobody chooses the attempts or their delays, so a failing job takes 17 minutes",
     "batch": "a submitter reads the outcomes of a batch, is stopped half-way, and reads them all again",
+    "thin": "the fast worker's link is thin, and each result of the batch takes 25 s on it",
+    "cancelled-batch": "a submitter cancels a batch while workers have some of its jobs",
+    "pause-in-outage": "the operator pauses the channel while a shard's machine is stopped",
 }
 _CHANCES = {
     "default-order": 0.5,
@@ -43,13 +47,16 @@ _CHANCES = {
     "cancellations": 0.25,
     "standby": 0.4,
     "patient": 0.12,
+    "thin": 0.2,
+    "cancelled-batch": 0.25,
+    "pause-in-outage": 0.3,
 }
 """All but the first make a story longer, so they are drawn less often than the other extras."""
 _OF_ANY_MACHINE = ("kill", "stop", "power-cut", "freeze", "partition", "full-disk")
-MACHINE_FAULTS = (*_OF_ANY_MACHINE, "failover")
+MACHINE_FAULTS = (*_OF_ANY_MACHINE, "failover", "pause-in-outage")
 WORKER_FAULTS = ("crash", "deploy")
 _DRAWN = (*_OF_ANY_MACHINE, *WORKER_FAULTS, "expand", "move", "pause", "rate")
-FAULTS = (*_DRAWN, "failover")
+FAULTS = (*_DRAWN, "failover", "pause-in-outage")
 _CHOICES = {"kind": KINDS, "extras": EXTRAS, "faults": FAULTS}
 
 
@@ -83,8 +90,16 @@ class QueuePlan:
 
     @property
     def has_default_order(self):
-        """On shards, a key of such a queue may go to another one while its own is down."""
-        return "default-order" in self.extras and not (self.old_machines or (self.shards and self.faults))
+        return "default-order" in self.extras and not self.old_machines
+
+    @property
+    def has_batch(self):
+        return ("batch" in self.extras or self.is_thin) and not self.old_machines
+
+    @property
+    def is_thin(self):
+        """The loop and the poller have no results."""
+        return "thin" in self.extras and self.kind not in ("loop", "poll") and not self.old_machines
 
     @property
     def has_standby(self):
@@ -149,4 +164,8 @@ def queue_plan_of(seed):
         extras=tuple(each for each in EXTRAS if Random(f"{each} {seed}").random() < _CHANCES.get(each, 0.35)),
         faults=tuple(rng.choices(_DRAWN, k=rng.choice([0, 2, 3, 4, 4]))),
     )
-    return replace(plan, faults=(*plan.faults, "failover", "failover")) if plan.has_standby else plan
+    if plan.has_standby:
+        return replace(plan, faults=(*plan.faults, "failover", "failover"))
+    return (
+        replace(plan, faults=(*plan.faults, "pause-in-outage")) if shards and "pause-in-outage" in plan.extras else plan
+    )

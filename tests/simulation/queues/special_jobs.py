@@ -9,7 +9,7 @@ import trio
 from dep2p import Dep2pError
 from dep2p.errors import QueueMessageNotFoundError
 from tests.simulation.queues.history import Job
-from tests.simulation.queues.plan import BUSY_S, FIRST_LIMIT_S, RAISED_LIMIT_S
+from tests.simulation.queues.plan import BUSY_S, FIRST_LIMIT_S, LARGE_RESULT_BYTES, RAISED_LIMIT_S
 from tests.simulation.queues.programs import CHANNEL, QUEUE
 
 
@@ -24,7 +24,9 @@ class SpecialJobs:
     def start(self, nursery):
         if "priorities" in self._plan.extras:
             nursery.start_soon(self._rush, Random(f"rush {self._plan.seed}"))
-        if "batch" in self._plan.extras and not self._plan.old_machines:
+        if "cancelled-batch" in self._plan.extras and not self._plan.old_machines:
+            nursery.start_soon(self._cancel_batch, Random(f"cancelled batch {self._plan.seed}"))
+        if self._plan.has_batch:
             nursery.start_soon(self._submit, Random(f"batch {self._plan.seed}"))
         if self._plan.has_long_job:
             nursery.start_soon(self._run_long, Random(f"long job {self._plan.seed}"))
@@ -52,9 +54,10 @@ class SpecialJobs:
     async def _submit(self, rng):
         history = self._history
         await trio.sleep(rng.uniform(0, BUSY_S / 3))
-        for number in range(6):
+        for number in range(12 if self._plan.is_thin else 6):
             failures = rng.choices([0, 1, math.inf], [6, 1, 1])[0]
             history.batch.append(Job(f"batch-{number}", tried_s=trio.current_time(), failures=failures))
+            history.batch[-1].result_bytes = LARGE_RESULT_BYTES * self._plan.is_thin
             history.jobs[history.batch[-1].name] = history.batch[-1]
         bodies = [each.name.encode() for each in history.batch]
 
@@ -75,6 +78,37 @@ class SpecialJobs:
 
         for most in (3, None, None):
             await self._operate(lambda queues, most=most: read(queues, most))
+        history.batch_ended_s = trio.current_time()
+
+    async def _cancel_batch(self, rng):
+        history = self._history
+        await trio.sleep(rng.uniform(0, BUSY_S / 2))
+        jobs = [
+            Job(
+                f"off-{number}",
+                work_s=6,
+                failures=rng.choice([0, 0, 1]),
+                tried_s=trio.current_time(),
+                may_be_cancelled=True,
+            )
+            for number in range(20)
+        ]
+        history.jobs.update({each.name: each for each in jobs})
+
+        async def submit(queues):
+            bodies = [each.name.encode() for each in jobs]
+            with contextlib.suppress(_Stopped):  # the batch must stay: this call is repeated after an error
+                async with queues.queue(QUEUE).submit_many(bodies, name="off", channel=CHANNEL) as batch:
+                    await trio.sleep(rng.choice([0, 2, 8]))
+                    await batch.cancel()
+                    history.batch_cancelled_s = min(history.batch_cancelled_s, trio.current_time())
+                    history.note("cancelled the batch")
+                    history.cancelled_batch = [
+                        (jobs[job.index], getattr(job.exception(), "status", "ok")) async for job in batch
+                    ]
+                    raise _Stopped
+
+        await self._operate(submit)
 
     async def _run_long(self, rng):
         await self._publish("long", work_s=FIRST_LIMIT_S + 30, is_long=True)

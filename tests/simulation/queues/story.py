@@ -14,7 +14,16 @@ from tests.simulation.plan import DAY_S, Plan
 from tests.simulation.programs import REALM
 from tests.simulation.queues.faults import Faults
 from tests.simulation.queues.history import Finding, Job, QueueHistory, Worker
-from tests.simulation.queues.plan import ATTEMPTS, BUSY_S, FIRST_LIMIT_S, MACHINES, ROOMY, STANDBY, TICK_S
+from tests.simulation.queues.plan import (
+    ATTEMPTS,
+    BUSY_S,
+    FIRST_LIMIT_S,
+    MACHINES,
+    ROOMY,
+    STANDBY,
+    THIN_BYTES_PER_S,
+    TICK_S,
+)
 from tests.simulation.queues.producers import Producers
 from tests.simulation.queues.programs import CHANNEL, QUEUE, Supervisor
 from tests.simulation.queues.special_jobs import SpecialJobs
@@ -69,6 +78,8 @@ class _Story:
         history, supervisor = self._history, self._supervisor
         await self._set_up()
         history.workers = _workers_of(self._plan)
+        if self._plan.is_thin:
+            self._world.network.thin.append((history.workers[0].machine, THIN_BYTES_PER_S))
         programs = [WorkerProgram(each, history) for each in history.workers]
         faults = Faults(self._world, self._fleet, history, supervisor, programs)
         async with trio.open_nursery() as nursery:

@@ -6,11 +6,13 @@ from unittest.mock import patch
 
 import pytest
 
+from dep2p.protocols.queues.admin import ResumeQueue
 from dep2p.protocols.queues.stalls import Stall
 from tests.simulation.queues.contract import RULES, breaches_of
 from tests.simulation.queues.plan import FIRST_LIMIT_S, QueuePlan, queue_plan_of
 from tests.simulation.queues.story import simulate_queue
 
+BATCHES = "protocols.queues.batches.queue_batches.QueueBatches"
 CHANNEL = "protocols.queues.channel.Channel"
 CORE = "protocols.queues.clients.push_consumer.PushCore"
 EXPIRED = "client.queues.push_consumer.ClientPushedMessage.expired"
@@ -81,12 +83,19 @@ PLANTED = {
     "false_alarm": ("node.queues.broker.stall_watch.signs_of", always_a_sign, ""),
     "held_publisher": ("node.queues.broker.connection._RETRY_AFTER_MS", 200_000, "items_max=8"),
     "cancelled": ("protocols.queues.clients.push_consumer.RENEW_SHARE", 10.0, "timeout_s=60 slots=4"),
+    "repeated": ("protocols.queues.jobs.SMALL_RESULT_BYTES", 10**9, "slots=4 timeout_s=60 extras=thin"),
+    "batch_not_called_off": (f"{BATCHES}.cancel", nothing, "extras=cancelled-batch"),
+    "pause_lapsed": (
+        "node.queues.distributed.repair.channel_differences",
+        lambda shard, _real, _shards, channel, _found: [ResumeQueue(queue=shard, channel=channel.name)],
+        "shards=2 partitions=2 faults=pause-in-outage",
+    ),
     "miscounted": (f"{CORE}.arrived", with_attempts(2), ""),
     "charged_for_stop": (f"{CHANNEL}.release", nothing, "slots=2 faults=deploy,deploy,deploy"),
     "early_retry": (f"{CORE}._retry_at", lambda core, real, entry, _at: real(core, entry, 0.0), "kind=fifo"),
     "passed_over": ("protocols.queues.priorities.PriorityIndex.add", nothing, "extras=priorities items_max=1000"),
     "cut_short": ("protocols.queues.consumer.ChannelConsumer.touch", with_first_limit, "extras=long"),
-    "wrong_outcome": ("protocols.queues.batches.queue_batches.QueueBatches.finished", nothing, "extras=batch"),
+    "wrong_outcome": (f"{BATCHES}.finished", nothing, "extras=batch"),
     "not_called_off": ("node.queues.broker.operations.deferred._may_be_held", nothing, "extras=cancellations"),
 }
 

@@ -73,6 +73,15 @@ def test_the_fault_failover_leaves_a_shard_to_the_standby():
     assert not breaches_of(history)
 
 
+@pytest.mark.long_except("exec")
+@pytest.mark.parametrize("kind", ["push", "fifo", "exec", "exec-fifo"])
+def test_large_results_a_cancelled_batch_and_a_pause_in_an_outage_keep_the_rules(kind):
+    plan = replace(MOVING, kind=kind, timeout_s=60, extras=("thin", "cancelled-batch"), faults=("pause-in-outage",))
+    history = simulate_queue(plan)
+    assert not (breaches := breaches_of(history)), account_of(history, breaches)
+    assert history.pauses and "dropped" in {status for _job, status in history.cancelled_batch}
+
+
 def test_a_step_with_a_wrong_argument_fails_its_seed_and_counts_as_no_fault(monkeypatch, capsys):
     monkeypatch.setattr(Faults, "_move", lambda self, _to: self._operate(lambda queues: queues.move("q", 0, "self")))
     assert _sum_up([MOVING], [_outcome(MOVING)]) == 1

@@ -3,6 +3,7 @@
 import os
 import signal
 from collections import Counter
+from random import Random
 from types import SimpleNamespace
 
 import trio
@@ -44,7 +45,7 @@ class WorkerProgram:
             history.jobs.setdefault(name, Job(name, accepted_s=trio.current_time()))
         job, run = history.jobs[name], Run(self.worker, message.attempts, trio.current_time())
         job.ids.add(message.id)
-        run.result = f"{name} run {len(job.runs)}".encode()
+        run.result = f"{name} run {len(job.runs)}".encode() + Random(name).randbytes(job.result_bytes)
         job.runs.append(run)
         history.note(self.worker.name, "begins", name, job.key, message.id, "attempt", run.attempts)
         try:

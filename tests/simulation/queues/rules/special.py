@@ -1,4 +1,4 @@
-"""Urgent jobs come first, long ones get their time, and cancelled ones stay away."""
+"""Urgent jobs come first, long ones get their time, cancelled ones stay away, and a pause holds."""
 
 import math
 
@@ -8,7 +8,7 @@ from tests.simulation.queues.plan import FIRST_LIMIT_S
 PASSED_S = 15
 """For so long a job may still be passed by those that workers had prefetched."""
 _NOTICE_S = 5
-"""A raised limit reaches a job that has this much time left."""
+"""A raised limit reaches a job that has this much time left, and a pause reaches a shard that is back for so long."""
 
 
 def passed_over(history):
@@ -65,4 +65,33 @@ def wrong_outcome(history):
             yield f"{job.name}: {status} {result}"
 
 
-RULES = (passed_over, cut_short, not_called_off, wrong_outcome)
+def batch_not_called_off(history):
+    """After a batch's cancellation, only the jobs that workers held begin, and none that was done is called dropped."""
+    at_s = history.batch_cancelled_s
+    for job, status in history.cancelled_batch:
+        for run in job.runs:
+            if any(each.may_affect(job.tried_s, run.ended_s) for each in history.faults):
+                continue
+            if run.is_done and status == "dropped":
+                yield f"{job.name} was done at {run.ended_s:.0f}"
+            elif run.began_s > at_s + PASSED_S and not _may_have_been_held(history, job, run):
+                yield f"{job.name} begins at {run.began_s:.0f}"
+
+
+def pause_lapsed(history):
+    """A pause holds while a shard is down, and reaches that shard when it is back."""
+    for pause in history.pauses:
+        if sum(each.may_affect(pause.began_s, pause.ended_s) for each in history.faults) > 1:
+            continue
+        for job in (each for each in history.jobs.values() if each.runs):
+            from_s = pause.back_s + _NOTICE_S if pause.machine in history.brokers[job.partition] else pause.began_s
+            if from_s < job.tried_s and job.runs[0].began_s < pause.ended_s:  # a worker may have had an earlier job
+                yield f"{job.name} begins at {job.runs[0].began_s:.0f}"
+
+
+def _may_have_been_held(history, job, run):
+    """A loop keeps what it has prefetched, and a FIFO handler its retries and the later jobs of its keys."""
+    return history.plan.kind == "loop" or (history.plan.kind == "fifo" and (job.key or run is not job.runs[0]))
+
+
+RULES = (passed_over, cut_short, not_called_off, wrong_outcome, batch_not_called_off, pause_lapsed)

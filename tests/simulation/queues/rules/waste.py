@@ -16,6 +16,13 @@ def cancelled(history):
                 yield f"{job.name} is {run.outcome} at {run.ended_s:.0f}, after {run.ended_s - run.began_s:.0f} s"
 
 
+def repeated(history):
+    """No job that is done runs again without a fault, however long its result takes."""
+    for job, before, run in _undisturbed_runs(history):
+        if before and before.is_done:
+            yield f"{job.name} at {run.began_s:.0f}"
+
+
 def miscounted(history):
     """A job's ``attempts`` count its runs."""
     for job, before, run in _undisturbed_runs(history):
@@ -40,7 +47,7 @@ def charged_for_stop(history):
                 yield f"{job.name} has attempt {run.attempts} in its first run"
 
 
-RULES = (cancelled, miscounted, early_retry, charged_for_stop)
+RULES = (cancelled, repeated, miscounted, early_retry, charged_for_stop)
 
 
 def _undisturbed_runs(history):
