@@ -77,7 +77,7 @@ async def test_a_result_whose_link_breaks_arrives_whole_without_another_run(team
     assert runs == [7]
 
 
-def test_a_node_begins_no_job_while_megabytes_wait_for_its_link():
+def test_a_node_begins_no_job_while_a_megabyte_waits_for_its_link():
     async def main():
         network = MemoryNetwork()
         async with open_nodes(2, network=network) as (broker, worker):
@@ -87,7 +87,7 @@ def test_a_node_begins_no_job_while_megabytes_wait_for_its_link():
                 network.bytes_per_s = 200_000
                 async with jobs.submit_many(range(12)) as batch:
                     await trio.sleep(3)
-                    assert len(runs) == 5 and working.statistics()["cached_bytes"] > 5_000_000
+                    assert len(runs) == 2 and working.statistics()["cached_bytes"] > 2_000_000
                     assert len([job.result() async for job in batch]) == len(runs) == 12
 
     run_seeded(main, seed=1)

@@ -181,7 +181,7 @@ class LocalConsumer(Consumer):
         key, piece = (result.partition, result.seq), result.value
         if piece is None:
             return self._channel.touch(consumer, key, now, result.reason)
-        if piece.body and not self._pieces.add(result, piece):
+        if key not in consumer.held or (piece.body and not self._pieces.add(result, piece)):
             raise core.not_in_flight(key)
         return self._channel.await_result(consumer, key, now)
 
