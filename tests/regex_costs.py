@@ -3,14 +3,16 @@
 import ast
 import contextlib
 import importlib
+import math
 import re
 import signal
+import time
 from re import _constants as op
 from re import _parser
 
-LENGTH = 60_000
-_BUDGET_S = 0.2
-"""CPU time. A linear match of that length takes some milliseconds, and a quadratic one seconds."""
+_SHORT, _LONG, _RATIO_MAX = 6_000, 96_000, 64
+"""On any machine, the longer text takes 16 times the CPU time if a match is linear, and 256 times if quadratic."""
+_HARMLESS_S, _BUDGET_MIN_S, _BUDGET_MAX_S = 0.0002, 0.05, 0.5
 _METHODS = ("match", "fullmatch", "search", "sub", "subn", "split", "findall", "finditer")
 _ALPHABET = "a0 A.-_/:,=\"'\\\t\n(<[{é\0\x7f\x80"
 _CATEGORIES = {"DIGIT": r"\d", "SPACE": r"\s", "WORD": r"\w", "NOT_DIGIT": r"\D", "NOT_SPACE": r"\S", "NOT_WORD": r"\W"}
@@ -126,6 +128,18 @@ def _give_up(*_arguments):
     raise _TooSlow
 
 
+def _cpu_s(run, text, budget_s):
+    """Return the time of a match; infinite if it was stopped."""
+    began_s = time.thread_time()
+    try:
+        signal.setitimer(signal.ITIMER_VIRTUAL, budget_s)
+        run(text)
+        signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+    except _TooSlow:
+        return math.inf
+    return time.thread_time() - began_s
+
+
 def costly_input(regex, methods):
     """Return a description of a text on which a regular expression backtracks without end, or None."""
     is_binary, loops = isinstance(regex.pattern, bytes), {}
@@ -133,20 +147,20 @@ def costly_input(regex, methods):
     is_anchored = methods <= {"match", "fullmatch"}
     run = regex.findall if not is_anchored else regex.fullmatch if "fullmatch" in methods else regex.match
     # What comes before a repetition may also lie within an earlier one, or begin the next try of a search.
-    texts = {
+    pumps = {
         (before, each) for before, body in loops for each in (body, before + body, before[-2:] + body, before[-1:])
     }
     earlier = signal.signal(signal.SIGVTALRM, _give_up)
     try:
-        for before, body in sorted(each for each in texts if each[1]):
-            text = before + body * (LENGTH // len(body)) + "\0\n\0"
-            signal.setitimer(signal.ITIMER_VIRTUAL, _BUDGET_S)
-            try:
-                run(text.encode("latin-1") if is_binary else text)
-            except _TooSlow:
+        for before, body in sorted(each for each in pumps if each[1]):
+            texts = (before + body * (length // len(body)) + "\0\n\0" for length in (_SHORT, _LONG))
+            short, long = (each.encode("latin-1") if is_binary else each for each in texts)
+            if (short_s := _cpu_s(run, short, _BUDGET_MAX_S)) < _HARMLESS_S:
+                continue
+            budget_s = min(_BUDGET_MAX_S, max(_BUDGET_MIN_S, _RATIO_MAX * short_s))
+            if all(_cpu_s(run, long, budget_s) == math.inf for _ in range(2)):  # a collection may have come between
                 return f"{before!r} + {body!r} * n"
-            finally:
-                signal.setitimer(signal.ITIMER_VIRTUAL, 0)
     finally:
+        signal.setitimer(signal.ITIMER_VIRTUAL, 0)
         signal.signal(signal.SIGVTALRM, earlier)
     return None

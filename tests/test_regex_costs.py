@@ -20,6 +20,8 @@ SHORT_INPUT = {
     "dep2p/config/environment.py": "the name of one of this process's own environment variables",
     "dep2p/base/system/windows.py": "the access list of the user's own folder, as Windows writes it",
     "dep2p/spark/landing/job.py": "a traceback of our own code",
+    "dep2p/storage/mysql/schema.py": "our own statements",
+    "spark_analytics/runtime/errors.py": "an error of the user's own Spark",
     "cli/commands/send.py": "the own daemon's error about the addresses that it has dialed",
     "spark_analytics/compare.py": "the name of a figure in our own report",
     "spark_analytics/metrics/topics.py": "a topic, whose length is limited",

@@ -12,7 +12,7 @@ _TOKEN: Final = r"""(?xs)
   | (?P<quoted> "(?:\\.|[^"\\])*" )
   | (?P<syntax>
         && | \|\|? | [<>`*]
-      | [;\n](?=\s{0,999}\S)            # a last semicolon ends the -exec of find
+      | [;\n](?=\s{0,99}+\S)            # a last semicolon ends the -exec of find
       | (?<=\s)(?:&|~/)
       | \$[({]?[A-Za-z_]\w*\}?
     )

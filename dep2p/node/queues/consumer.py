@@ -14,7 +14,7 @@ from dep2p.base.encoding.bodies import decoder_of
 from dep2p.base.encoding.typed_handlers import DecodedQueueMessages
 from dep2p.calls.queues.unsettled import UnsettledWatch, log_stale_result
 from dep2p.errors import NotInFlightError
-from dep2p.node.queues.remote.call_watch import CallWatch
+from dep2p.node.queues.call_watch import CallWatch
 from dep2p.node.queues.sealing import QueueSealing
 from dep2p.node.queues.types import CONFIRM_TIMEOUT_S, MessageDelivery, not_confirmed
 from dep2p.protocols.queues.attributes import Attributes, decode_attributes

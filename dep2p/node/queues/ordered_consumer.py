@@ -16,7 +16,7 @@ from dep2p.base.flag import Flag
 from dep2p.errors import Dep2pError, QueueConsumerClosedError, StreamClosedError
 from dep2p.node.queues.client_metrics import Handovers
 from dep2p.node.queues.consumer import BATCH_ITEMS, Consumer
-from dep2p.node.queues.remote.result_line import ResultLine
+from dep2p.node.queues.result_line import ResultLine
 from dep2p.node.queues.types import MessageDelivery
 from dep2p.protocols.queues.clients.liveness import LivenessTimer
 from dep2p.protocols.queues.ordering.consumer_group import Lease

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from dep2p.base.flag import Flag
 from dep2p.errors import Dep2pError
+from dep2p.node.queues.call_watch import CallWatch
 from dep2p.node.queues.remote.abandoned_receives import Ask, Receivings, Start
-from dep2p.node.queues.remote.call_watch import CallWatch
 from dep2p.protocols.queues.admin import (
     AdminReply,
     AdminRequest,

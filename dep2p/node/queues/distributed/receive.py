@@ -25,10 +25,10 @@ from dep2p.errors import (
     QueueNotFoundError,
 )
 from dep2p.node.queues.broker.receive import BODIES_BYTES, parse_handle
+from dep2p.node.queues.call_watch import waiting_for_member
 from dep2p.node.queues.distributed.interfaces import ReceiveOwner
 from dep2p.node.queues.distributed.shard_client import away
 from dep2p.node.queues.remote.abandoned_receives import Ask
-from dep2p.node.queues.remote.call_watch import waiting_for_member
 from dep2p.node.queues.types import UNREACHABLE_ERRORS
 from dep2p.protocols.queues.admin import ReceivedMessage, ReceivedMessages, ReceiveMessages
 from dep2p.protocols.queues.names import message_id

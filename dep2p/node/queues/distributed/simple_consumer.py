@@ -24,12 +24,12 @@ from dep2p.errors import (
 )
 from dep2p.errors.own_removal import reworded
 from dep2p.node.queues.broker.receive import parse_handle, require_lasting
+from dep2p.node.queues.call_watch import waiting_for_member
 from dep2p.node.queues.distributed.interfaces import MemberQueues, PlacementSource
 from dep2p.node.queues.distributed.partition_receives import PartitionReceives
 from dep2p.node.queues.distributed.receive import INSPECT_S, ShardAnswer, ShardReceive, kind_of, renumbered
 from dep2p.node.queues.distributed.shard_client import away
 from dep2p.node.queues.remote.abandoned_receives import Ask, Receivings, Start
-from dep2p.node.queues.remote.call_watch import waiting_for_member
 from dep2p.node.queues.types import UNREACHABLE_ERRORS
 from dep2p.protocols.queues.admin import (
     RECEIVE_ITEMS_MAX,

@@ -19,7 +19,7 @@ from dep2p.errors import (
     StreamClosedError,
 )
 from dep2p.errors.own_removal import own_removal
-from dep2p.node.queues.remote.call_watch import waiting_for_member
+from dep2p.node.queues.call_watch import waiting_for_member
 from dep2p.node.queues.remote.link import LinkAnswer, QueueLink
 from dep2p.node.realm.links.link import LinkPool
 from dep2p.protocols.queues.admin import AdminReply, AdminRequest, ReadFailoverGroup

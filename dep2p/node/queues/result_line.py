@@ -13,7 +13,7 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
-from dep2p.node.queues.remote.call_watch import waiting_for_member
+from dep2p.node.queues.call_watch import waiting_for_member
 from dep2p.node.queues.types import CONFIRM_TIMEOUT_S, not_confirmed
 from dep2p.protocols.queues.jobs import RESULT_BYTES_MAX, JobValue, is_large
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle, Settled
