@@ -12,7 +12,7 @@ from re import _parser
 
 _SHORT, _LONG, _RATIO_MAX = 6_000, 96_000, 64
 """On any machine, the longer text takes 16 times the CPU time if a match is linear, and 256 times if quadratic."""
-_HARMLESS_S, _BUDGET_MIN_S, _BUDGET_MAX_S = 0.0002, 0.05, 0.5
+_HARMLESS_S, _BUDGET_MIN_S, _BUDGET_MAX_S = 0.0002, 0.05, 0.25
 _METHODS = ("match", "fullmatch", "search", "sub", "subn", "split", "findall", "finditer")
 _ALPHABET = "a0 A.-_/:,=\"'\\\t\n(<[{é\0\x7f\x80"
 _CATEGORIES = {"DIGIT": r"\d", "SPACE": r"\s", "WORD": r"\w", "NOT_DIGIT": r"\D", "NOT_SPACE": r"\S", "NOT_WORD": r"\W"}

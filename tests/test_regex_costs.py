@@ -65,8 +65,8 @@ def test_the_search_of_a_body_for_base64_takes_linear_time():
         ('After = Meta(pattern="^([0-9]{1,18}:[0-9]{1,18},?)*$")', True),
         ('_END = r"\\s*$"\ndef strip(text): return re.sub(_END, "", text)', True),
         ('_AT = re.compile("(.*?)(?: at `(.*)`)?")\n_AT.fullmatch(text)', True),
-        ('_WORD = re.compile(r"\\w+:")\n_WORD.search(text)', True),
-        ('_WORD = re.compile(r"\\w+:")\n_WORD.match(text)', False),
+        ('_WORD = re.compile(r"(?:ab)+:")\n_WORD.search(text)', True),
+        ('_WORD = re.compile(r"(?:ab)+:")\n_WORD.match(text)', False),
     ],
 )
 def test_the_check_finds_each_way_to_backtrack(code, is_costly):

@@ -57,6 +57,14 @@ async def test_a_broker_that_takes_no_pieces_gets_one_result_at_a_time(team, mon
 
 
 @in_team
+async def test_a_submitter_behind_a_thin_link_gets_each_result_once(team):
+    jobs, afar = await site_with_jobs(team, 64)
+    async with jobs.consumer("workers", rendering([], 1_000_000)):
+        with trio.fail_after(1.5 * 2 * 1_000_000 / 8_000):  # they travel as base64
+            assert await afar.map(range(2)) == [photo(each, 1_000_000) for each in range(2)]
+
+
+@in_team
 async def test_a_worker_that_stops_first_sends_its_results(team):
     jobs, afar = await site_with_jobs(team, 64)
     async with jobs.submit_many(range(4)) as batch:
