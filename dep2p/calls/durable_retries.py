@@ -7,6 +7,7 @@ from typing import Final
 lazy import anyio
 
 from dep2p.base.encoding.typed_handlers import Handler
+from dep2p.base.lateness import LateMessageError
 from dep2p.base.seams import time
 from dep2p.calls.topics import BaseSubscription, MessageLeft
 from dep2p.errors import HandlerError, InvalidBodyError, is_deliberate
@@ -56,7 +57,7 @@ class RetriedHandler:
         """By id, the topics of the messages that are retried, until a concurrent one of that topic succeeds."""
 
     async def __call__(self, message: TopicMessage) -> None:
-        """Raises `NotHandled`, `MessageLeft`, and a HandlerError with which the handler gives the message up."""
+        """Raises `NotHandled`, `MessageLeft`, `LateMessageError`, and a HandlerError that gives the message up."""
         key = self._order_by and getattr(message, self._order_by)
         if type(message) is LineStart:
             self._stopped.discard(key)
@@ -81,6 +82,8 @@ class RetriedHandler:
         until_s = began_s + (min(_PATIENCE_S, (began_s - self._gave_up_s) * _WAITING_SHARE) if is_new else 0.0)
         self._unpassed[message.id], was_passed, attempts = message.topic, False, 1
         while True:
+            if isinstance(error, LateMessageError):
+                raise error
             is_invalid = isinstance(error, InvalidBodyError) and not error._is_received  # pyright: ignore[reportPrivateUsage]
             if is_deliberate(error) or is_invalid:
                 raise error if is_deliberate(error) else self._not_handled("invalid", attempts, error)

@@ -600,7 +600,8 @@ class BaseNode[ReceiptT, StreamT: TransferStream, SubscriptionT, GatheringT, Top
         check_keep_seat(keep_seat, group, catch_up, public=public)
         if not public:
             warn_of_mqtt_filter(topic)
-        reading = ReaderOptions(buffer_items, buffer_bytes, on_full, group, keep_seat)
+        include_expired = history.get("include_expired", False)
+        reading = ReaderOptions(buffer_items, buffer_bytes, on_full, group, keep_seat, include_expired)
         return self._expect_entry(self._subscribe(TopicChoice(topic, realm, public), reading, catch_up), topic)
 
     def _expect_entry(
@@ -761,7 +762,8 @@ class BaseNode[ReceiptT, StreamT: TransferStream, SubscriptionT, GatheringT, Top
         keep_seat = history.get("keep_seat")
         check_keep_seat(keep_seat, group, catch_up, public=public)
         at = TopicChoice(topic, realm, public)
-        reading = ReaderOptions(buffer_items, buffer_bytes, on_full, group, keep_seat)
+        include_expired = history.get("include_expired", False)
+        reading = ReaderOptions(buffer_items, buffer_bytes, on_full, group, keep_seat, include_expired)
         register = partial(self._on_message, at, reading, catch_up, replace=replace)
         return self._decorator("topic", topic, lambda handler: register(TopicHandler(topic, handler, rules)))
 

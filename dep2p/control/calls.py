@@ -176,6 +176,8 @@ class ConfirmNotify(Call, frozen=True, kw_only=True):
     """POST /v1/notifies/{id}: a reliable message was handled, or the text of the error that rejects it."""
 
     error: str | None = None
+    late: bool = False
+    """Whether its deadline had passed, so that the program has not begun it."""
 
 
 class ConfirmMessages(Call, frozen=True, kw_only=True):
@@ -342,6 +344,8 @@ class ReplayLost(Call, frozen=True, kw_only=True):
     id: str | None = None
     peer: str | None = None
     all: bool = False
+    expired: bool = False
+    """With ``peer`` or ``all``: also resend the messages whose chosen time to live has ended."""
 
 
 class StartTrace(Call, frozen=True, kw_only=True):

@@ -45,6 +45,10 @@ class RouteAnswer(Struct, omit_defaults=True, gc=False):
     """Whether the answer has `UNCONFIRMED_HEADER`."""
 
 
+class ClockOp(Op, tag="clock"):
+    """Read the clock of the daemon's deadlines. The reply is its seconds."""
+
+
 class RequestOp(Op, tag="request"):
     """Ask one member. The reply is the answer's bytes."""
 
@@ -156,6 +160,8 @@ class ConfirmOp(Op, tag="confirm"):
     gaps: int = 0
     setback: Setback | None = None
     """With ``error``, and only after `ConfirmLine.lines`. Without it, a durable name takes the message for bad."""
+    late: int = 0
+    """Without ``error``: how many of them, at the end, the program has not begun, because of their deadlines."""
 
 
 class HandledOp(Op, tag="handled"):
@@ -241,6 +247,7 @@ AnyOp = (
     | PublishBatchOp
     | QueuePublishOp
     | FinishOp
+    | ClockOp
 )
 UNCONFIRMED_HEADER: Final = b"dep2p-unconfirmed"
 """Marks a topic's feed that has begun without waiting until other members know its subscription."""

@@ -25,7 +25,7 @@ IN_FLIGHT_MAX: Final = 65_536
 
 Delay = Annotated[float, Meta(ge=0, le=DELAY_MAX_S)]
 PublishTimeout = Annotated[float, Meta(ge=0, le=PUBLISH_TIMEOUT_MAX_S)]
-Do = Literal["finish", "requeue", "touch", "release", "reject"]
+Do = Literal["finish", "requeue", "touch", "release", "reject", "late"]
 """The kinds of results for a delivery."""
 
 
@@ -241,6 +241,8 @@ class DeliveredMessage(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Only for a job of a batch: the size of the largest ``value`` that its finish may carry."""
     was_sealed: bool = False
     """Whether its broker cannot read its body. The ``reason`` of a result is not sealed, so it must not quote that."""
+    late_at_s: float | None = None
+    """Only on a control link: its deadline on the daemon's clock. After that, its result is ``late``."""
 
 
 class ConsumerLoss(Struct, frozen=True, kw_only=True, omit_defaults=True):

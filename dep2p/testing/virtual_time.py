@@ -31,6 +31,8 @@ class VirtualClocks:
         """Time that has passed while the monotonic clock stood still, as it does in a suspend."""
         self.offsets_s: dict[int | None, float] = {}
         """The error of each machine's wall clock."""
+        self.uptimes_s: dict[int | None, float] = {}
+        """How long each machine had been up at the start, on its clock that includes suspends."""
 
     def true_s(self) -> float:
         """Return the correct Unix time."""
@@ -55,7 +57,9 @@ class VirtualClocks:
         return 0.0
 
     def clock_gettime(self, clock: int, /) -> float:
-        return self.monotonic() + (0.0 if clock == getattr(system, "CLOCK_MONOTONIC", None) else self.asleep_s)
+        if clock == getattr(system, "CLOCK_MONOTONIC", None):
+            return self.monotonic()
+        return self.monotonic() + self.asleep_s + self.uptimes_s.get(machine.get(), 0.0)
 
 
 @contextlib.contextmanager

@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from dep2p.protocols.delivery.outcome_codes import OutcomeCode
+from dep2p.protocols.delivery.records import decode_topic_record
+from dep2p.protocols.delivery.states import DeliveryState
 
 _OVERHEAD_BYTES: Final = 256
 """What a listed message takes besides its texts, so that the byte limit also bounds a list of empty messages."""
@@ -48,6 +50,11 @@ class LostMessage:
     def size_bytes(self) -> int:
         """The size that counts against the list's byte limit."""
         return len(self.head) + len(self.body) + len(self.reason) + _OVERHEAD_BYTES
+
+    def is_late(self, now_us: int) -> bool:
+        """Whether its sender chose a time to live, and that has ended."""
+        has_ended = self.state == DeliveryState.EXPIRED or now_us >= self.created_us + 1_000 * self.ttl_ms
+        return bool(self.ttl_ms and has_ended and (self.head or decode_topic_record(self.body).ttl_is_deadline))
 
 
 class LostMessages:

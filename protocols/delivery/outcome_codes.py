@@ -50,6 +50,8 @@ class OutcomeCode(StrEnum):
     """A subscription or an MQTT session had no room for it."""
     READER_GONE = "reader_gone"
     """Its MQTT client, shared subscription or listener is no longer at the receiver."""
+    TOO_LATE = "too_late"
+    """Its ``ttl_s`` has ended at the receiver, before a program began it."""
 
     NO_ANSWER = "no_answer"
     """All attempts are used up."""
@@ -100,6 +102,7 @@ REJECTIONS: Final = (
     OutcomeCode.UNREADABLE,
     OutcomeCode.READER_FULL,
     OutcomeCode.READER_GONE,
+    OutcomeCode.TOO_LATE,
 )
 """The codes that a receiver may answer. Each travels and is stored as its position, so add new ones at the end."""
 
@@ -126,6 +129,7 @@ AWAITS_RESTART: Final = MessageOutcome(
     OutcomeCode.AWAITS_RESTART,
     "the topic's only subscriber has just ended, and the message waits for it to start again",
 )
+TOO_LATE: Final = MessageOutcome(OutcomeCode.TOO_LATE, "its time to live ended before a program began it")
 MEMBER_LEFT: Final = MessageOutcome(OutcomeCode.MEMBER_GONE, "the receiver has left the realm")
 
 

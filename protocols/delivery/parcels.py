@@ -57,11 +57,20 @@ class Parcel(Struct, array_like=True, omit_defaults=True, frozen=True):
     gaps_id: _Count = 0
     has_default_ttl: list[bool] = []
     """As in `RecordBatch`. `default_ttl_flags` expands it."""
+    deadlines_ms: list[_Count | None] = []
+    """If a record has a deadline: for each, the milliseconds from the parcel's packing until then, or None."""
+
+    @property
+    def ttl_s(self) -> int:
+        """For how long after its packing a holder keeps the parcel."""
+        return max(1, *self.left_s)
 
     def __post_init__(self) -> None:
         count = len(self.records)
         if not len(self.ages_s) == len(self.left_s) == count or len(self.has_default_ttl) not in (0, 1, count):
             raise ValueError("its times do not match its records")
+        if len(self.deadlines_ms) not in (0, count):
+            raise ValueError("its deadlines do not match its records")
         if any(each.first + count - 1 > NUMBER_MAX for each in self.addresses):
             raise ValueError("its numbers are too high")
         if any(each.author or each.served is not None or not each.run for each in self.records):
@@ -75,6 +84,8 @@ class ParcelUpload(Struct, array_like=True, omit_defaults=True):
     asked: Annotated[list[tuple[_Member, _Lane]], Meta(max_length=ADDRESSES_MAX)] = []
     is_recall: bool = False
     """Whether the holder must first delete the parcels that it has for the lanes in ``asked``."""
+    packed_s: Annotated[float, Meta(ge=-1e12, le=1e12)] | None = None
+    """If a parcel has deadlines: when they were packed, on the holder's clock."""
 
 
 class LaneReport(Struct, array_like=True, omit_defaults=True):

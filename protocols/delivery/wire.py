@@ -22,6 +22,8 @@ from dep2p.protocols.wire.headers import HeaderMap
 from dep2p.protocols.wire.levels import OUTCOME_CODES, WIRE_LEVEL
 
 EPOCH_BYTES: Final = 8
+ASK_CLOCK: Final = encode_frame(FrameType.CLOCK, b"")
+"""Asks the other end of a link for a CLOCK frame with its time."""
 NUMBER_MAX: Final = 0xFFFF_FFFF
 WINDOW_MAX: Final = 65_536
 """How far a message's number may be above the lowest unsettled one. This bounds the memory of a receiver."""

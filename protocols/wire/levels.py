@@ -22,3 +22,5 @@ ROW_FLAGS: Final = 17
 """The row of a closed reader has the fields ``is_restarting`` and ``is_late``."""
 BARE_SUBSCRIBED: Final = 17
 """A consumer sends counts and the values of jobs without a marker byte in SUBSCRIBED."""
+DEADLINES: Final = 17
+"""Links carry readings of a clock and the deadlines of messages: the frames CLOCK and DEADLINES."""

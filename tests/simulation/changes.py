@@ -163,7 +163,7 @@ class Changes:
         await self._insist(0, admit, MemberTerms(role=Role.MEMBER))
 
     async def _replay(self, step):
-        count = await self._insist(step.machine, lambda client: client.outbox.replay())
+        count = await self._insist(step.machine, lambda client: client.outbox.replay(expired=True))
         self._note(step.machine, "replayed", detail=count)
         return bool(count)
 

@@ -228,7 +228,13 @@ class Operator:
         """Follow the findings of `check` to their details."""
         kinds, reports = {each.kind for each in (await client.admin.monitor()).attention}, Counter()
         listing = await client.outbox.listing(failed=True)
-        failed = listing.items if "failed" in kinds else ()
+        # `check` does not point to a short command that has only expired.
+        brief = {each.address for each in self._plan.senders if each.has_short_ttl}
+        failed = [
+            each
+            for each in listing.items
+            if "failed" in kinds or (each.state == "expired" and (each.topic or each.name).partition("-")[0] in brief)
+        ]
         for each in failed:
             cause = cause_in(each.state, each.last_error)
             address = (each.topic or each.name).partition("-")[0]

@@ -46,11 +46,13 @@ class Stage:
             return list((await client.admin.monitor()).attention)
 
 
-def play(script, machines=2, **plan):
+def play(script, machines=2, uptimes_s=(), **plan):
     """Await ``script(stage)`` in a new realm, by default of equal members."""
     history = History(Plan(0, machines=machines, **{"hubs": machines} | plan), None)
 
     async def main(world):
+        for number, uptime_s in enumerate(uptimes_s):
+            world.set_uptime(number, uptime_s)
         operator = Operator(world, history)
         async with trio.open_nursery() as nursery:
             await operator._found_realm()

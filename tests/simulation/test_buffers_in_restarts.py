@@ -1,4 +1,4 @@
-"""Which restarts of a daemon spare the expired messages in a slow subscriber's buffer."""
+"""The messages in a slow subscriber's buffer keep their deadlines through restarts of the daemon."""
 
 import pytest
 import trio
@@ -42,7 +42,8 @@ def test_a_quick_start_after_a_kill_does_not_count_the_run_as_downtime():
         await trio.sleep(2)
         await world.start_node(1)
 
-    assert len(ages_of_commands(kill, up_s=300, ttl_s=10)) >= COUNT
+    assert len(ages_of_commands(kill, up_s=300, ttl_s=120)) >= COUNT
+    assert 25 < max(ages_of_commands(kill, up_s=300, ttl_s=30)) < 30
 
 
 def test_a_series_of_failed_starts_revives_no_expired_command():

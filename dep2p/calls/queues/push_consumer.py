@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import Any, ClassVar, Final, Protocol, cast
 
 from dep2p.base.handler_path import Opening, handler_path
+from dep2p.base.lateness import LateMessageError
 from dep2p.base.mistake_warnings import warn_once
 from dep2p.base.seams import time
 from dep2p.calls.queues.async_library import AsyncLibrary, TaskGroup, Timer
@@ -235,6 +236,8 @@ class BasePushConsumer(ABC):
                 if (bytes_max := item.result_bytes_max) is not None:
                     entry.value, reason = encode_value(returned, bytes_max)
                 return HandlerFailure(Outcome.DONE, reason, None, True)
+        except LateMessageError:
+            return HandlerFailure(Outcome.LATE, "", None, True)
         except (Exception, SystemExit, KeyboardInterrupt) as error:
             if self._is_failure(error):
                 return self._failure_of(error, entry.attempts, item)

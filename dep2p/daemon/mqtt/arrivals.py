@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 
+from dep2p.base.system.clocks import boot_s
 from dep2p.base.topic_patterns import matches
 from dep2p.daemon.mqtt.headers import mqtt_message
 from dep2p.node.delivery.arrival import Arrival
@@ -20,6 +21,8 @@ def for_sessions(arrival: Arrival, now: float) -> MqttMessage:
     native = arrival.message
     message = mqtt_message(native.topic, arrival.payload or b"", native.headers, now - arrival.age_s)
     message.is_sealed = is_sealed(native.data)
+    if arrival.late_at_s is not None:
+        message.expires_at_s = now + arrival.late_at_s - boot_s()
     return message
 
 

@@ -29,7 +29,8 @@ class _Sink(Subscription):
     is_program: bool = False
 
     def __init__(self, state: SharedTopic, origin: object, take: Callable[[list[TopicMessage]], None]) -> None:
-        super().__init__(state, _ANY_BATCH, _ANY_BATCH, "drop_oldest", origin=origin)
+        super().__init__(state, _ANY_BATCH, _ANY_BATCH, "drop_oldest")
+        self.origin = origin
         self.state = state
         self.task_name = "the MQTT broker"
         self._pass_on = take

@@ -203,6 +203,7 @@ class _ReplayEntry(_DirectEntry):
         return super().lanes()
 
     def write(self, lanes: Sequence[PeerSender]) -> list[Receipt]:
+        self._log.context.ages.note_sleep()
         self._receipt.created_s = trio.current_time()  # it may have waited for room
         return super().write(lanes)
 
@@ -300,7 +301,7 @@ class ReliableDelivery:
 
     async def _restore(self) -> None:
         if not self._journal.is_durable:
-            self.context.ages = MessageAges({}, self.context.note, lambda _off_s: None)
+            self.context.ages = MessageAges({}, self.context.note, lambda _off_s: None, self.log.add_sleep)
             await trio.lowlevel.checkpoint()
             return
         for key, inbox in (await restore_log(self.log)).items():
@@ -428,6 +429,7 @@ class ReliableDelivery:
         receipt = Receipt(head, HEADERS, body, self._time(), peer=peer, name=name)
         if ttl_s is not None:
             receipt.ttl_s = checked_ttl_s(ttl_s)
+            self.context.ages.note_sleep()
         if self._is_durable and sending is not None:
             await self._store(SingleEntry(sending, receipt, (), Sleeper()), wait)
             return receipt
@@ -572,9 +574,10 @@ class ReliableDelivery:
             for message in self._lost.all()
         ]
 
-    async def replay(self, message_id: str | None = None, *, peer: PeerId | None = None) -> int:
+    async def replay(self, message_id: str | None = None, *, peer: PeerId | None = None, expired: bool = False) -> int:
         """Resend one lost message, all lost messages for a peer, or all of them.
 
+        One whose chosen ``ttl_s`` has ended is resent only by its id, or with ``expired``.
         Each is sent as a new message, with a fresh time to live. Returns how many. Waits while the outbox is full.
 
         A crash in the middle may leave a message that was accepted among the lost ones, too. Raises StoreError,
@@ -583,8 +586,10 @@ class ReliableDelivery:
         replayed = 0
         async with aclosing(self._lost.pages(message_id, peer)) as pages:
             async for page in pages:
-                await self._replay(page)
-                replayed += len(page)
+                now_us = self.context.clock.unix_us(trio.current_time())
+                chosen = page if expired or message_id else [each for each in page if not each.is_late(now_us)]
+                await self._replay(chosen)
+                replayed += len(chosen)
         await trio.lowlevel.checkpoint()
         return replayed
 
@@ -696,6 +701,7 @@ class ReliableDelivery:
             sum(1 for each in sendings if each.link is not None),
             len(self.inbound.links()),
             len(self._lost),
+            self._lost.intended_count,
         )
 
     def counters(self) -> dict[str, int]:

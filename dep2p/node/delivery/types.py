@@ -71,6 +71,8 @@ class DeliveryStats:
     links_in: int
     lost_items: int
     """Messages that failed or expired, and are kept to be sent again."""
+    intended_items: int = 0
+    """Those of them that had a short ``ttl_s``, and expired as their sender intended."""
 
 
 class FillingRoom(Struct, frozen=True):

@@ -1,5 +1,7 @@
 """Tells apart the two kinds of messages that a subscription in a group gets: jobs, and all others."""
 
+from collections.abc import Callable
+
 from dep2p.node.pubsub.unconfirmed import MessageOutcomes
 
 
@@ -21,6 +23,10 @@ class JobOutcomes:
     def message_failed(self, message_id: bytes, reason: str) -> None:
         """See `MessageOutcomes`."""
         self.jobs.pop(message_id, self._others).message_failed(message_id, reason)
+
+    def message_late(self, message_id: bytes, tell_gap: Callable[[], None]) -> None:
+        """See `MessageOutcomes`."""
+        self.jobs.pop(message_id, self._others).message_late(message_id, tell_gap)
 
     def message_returned(self, message_id: bytes) -> None:
         """See `MessageOutcomes`."""

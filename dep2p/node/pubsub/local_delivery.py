@@ -6,13 +6,14 @@ from typing import Protocol
 import trio
 
 from dep2p.base.seams import time
+from dep2p.base.system.clocks import boot_s
 from dep2p.errors import (
     SealedContentError,
 )
 from dep2p.gossipsub.effects import (
     Deliver,
 )
-from dep2p.gossipsub.headers import NO_HEADERS, OwnHeader, reply_wanted
+from dep2p.gossipsub.headers import NO_HEADERS, OwnHeader, reply_wanted, valid_for_s
 from dep2p.gossipsub.params import GossipParams
 from dep2p.gossipsub.rpc import RpcMessage as RouterMessage
 from dep2p.node.pubsub.access import TopicAccess, author_id
@@ -81,7 +82,11 @@ class LocalReaders:
         made = TopicMessage(
             message.topic, data, sender, seqno, message.id, peer, message.headers, now + self.wall_offset_s
         )
-        if message.headers is NO_HEADERS or self.give_answer is None or sender is None:
+        if message.headers is NO_HEADERS:
+            return made
+        if (valid_s := valid_for_s(message.headers)) is not None:  # gossip has no clocks, so it counts from the arrival
+            made.late_at_s = boot_s() + valid_s - (trio.current_time() - now)
+        if self.give_answer is None or sender is None:
             return made
         wanted = reply_wanted(message.headers, now)
         return made if wanted is None else TopicQuestion(made, sender, wanted, self.give_answer)
@@ -123,7 +128,8 @@ class LocalReaders:
     ) -> None:
         """Do `deliver_local` for messages with the same routes and ``readers``."""
         states = self._matching(messages[0].topic)
-        if self._trace.log is not None or _take_singly(states):
+        has_own_headers = bool(readers) and not all([each.headers.is_plain for each in messages])
+        if self._trace.log is not None or has_own_headers or _take_singly(states):
             for message in messages:
                 self.deliver_local(message, origin)
             return

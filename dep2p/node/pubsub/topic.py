@@ -208,6 +208,12 @@ class SharedTopic:
         if (outcomes := self._table.outcomes) is not None:
             outcomes.failed(message_id, reason)
 
+    def message_late(self, message_id: bytes, tell_gap: Callable[[], None]) -> None:
+        if (outcomes := self._table.outcomes) is not None:
+            outcomes.late(message_id, tell_gap)
+        else:
+            tell_gap()
+
     def message_returned(self, message_id: bytes) -> None:
         if (outcomes := self._table.outcomes) is not None:
             outcomes.unread(message_id)
@@ -302,7 +308,8 @@ class Topic(BaseTopic[Subscription, ReliablePublish]):
         """Do `subscribe` with options that are already checked."""
         self._pubsub.require_subscribe(self.name)
         named = None if reading.group is None else group_of(self.name, reading.group, self._pubsub.realm_id)
-        subscription = Subscription(self._state, **arguments_of(reading), origin=self, group=named)
+        subscription = Subscription(self._state, **arguments_of(reading), group=named)
+        subscription.origin = self
         return self._pubsub.announcing(self.name, subscription)
 
     def peers(self) -> list[PeerId]:

@@ -112,6 +112,7 @@ class ProgramOutcomes(Struct, frozen=True, kw_only=True):
     put_gossiped: Callable[[Sequence["Subscription"], RpcMessage, TopicMessage], None]
     handled: Callable[[Sequence[bytes]], None]
     failed: Callable[[bytes, str], None]
+    late: Callable[[bytes, Callable[[], None]], None]
     unread: Callable[[bytes], None]
 
 

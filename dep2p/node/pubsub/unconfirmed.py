@@ -14,7 +14,7 @@ from typing import Final, NamedTuple, Protocol
 
 import trio
 
-from dep2p.calls.topics import rejection_reason
+from dep2p.calls.topics import LATE, TopicFailure, rejection_reason
 from dep2p.topic_types import Lagged, Setback, TopicMessage
 
 _ASK_EVERY: Final = 8_192
@@ -53,6 +53,10 @@ class MessageOutcomes(Protocol):
         """Report that the app's handler has failed."""
         ...
 
+    def message_late(self, message_id: bytes, tell_gap: Callable[[], None]) -> None:
+        """Report that the app has not begun a message by its deadline. ``tell_gap`` gives it a gap for that."""
+        ...
+
     def message_returned(self, message_id: bytes) -> None:
         """Report that the app is gone, and has not handled a message."""
         ...
@@ -64,11 +68,15 @@ class Unconfirmed:
     def __init__(
         self,
         outcomes: MessageOutcomes,
-        on_failure: Callable[[bytes, str, Setback | None], None],
+        on_failure: Callable[[bytes, TopicFailure], None],
         buffer: Iterable[TopicMessage | Lagged] = (),
         give_up_seat: Callable[[], int] = lambda: 0,
+        wake: Callable[[], object] = lambda: None,
     ) -> None:
         """``buffer`` is the subscription's, with the items that are still to be passed on."""
+        self._wake = wake
+        self.is_skipping: bool = False
+        """Whether the program has just skipped late messages, and has more. Their gap waits, to merge with the next."""
         self.outcomes: MessageOutcomes = outcomes
         self._on_failure = on_failure
         self._buffer = buffer
@@ -174,6 +182,11 @@ class Unconfirmed:
             del self.awaited[next(iter(self.awaited))]
         self.awaited[message_id] = trio.current_time()
 
+    def forget(self, message_id: bytes) -> None:
+        """Note that a message will not be passed on. A question that was to follow it is asked all the same."""
+        if self.awaited.pop(message_id, None) is not None and self._ids:
+            self.is_wanted = True
+
     def confirm(
         self,
         handled: int,
@@ -182,8 +195,10 @@ class Unconfirmed:
         setback: Setback | None = None,
         *,
         is_final: bool = True,
+        late: int = 0,
     ) -> None:
         """Report the first ``handled`` messages as handled, or with ``error`` the last of them as failed.
+        Instead of an error, the last ``late`` of them may have missed their deadlines.
         The gaps before them are read, and so are the first ``gaps``.
         An error that is not final leaves its message and all later ones unconfirmed, so that they come again in order.
         Raises ``ValueError`` for more than were passed on."""
@@ -192,7 +207,7 @@ class Unconfirmed:
         if error is not None and not is_final and handled > self._passed - len(self._ids):
             self._confirmable = min(self._confirmable, handled - 1)
         if handled > self._confirmable:
-            handled, error = self._confirmable, None
+            handled, error, late = self._confirmable, None, late - (handled - self._confirmable)
         while self._gaps and (self._gaps[0][0] < handled or self.gaps_passed - len(self._gaps) < gaps):
             _before, on_read = self._gaps.popleft()
             on_read()
@@ -200,9 +215,14 @@ class Unconfirmed:
         finished = [take() for _ in range(count)]
         if finished:
             self._note_progress(finished)
-        self.outcomes.message_handled(*(finished if error is None else finished[:-1]))
-        if error is not None and finished:
-            self._on_failure(finished[-1], rejection_reason(error), setback)
+            if self.is_skipping != (late > 0 and bool(self._ids)):
+                self.is_skipping = not self.is_skipping
+                self.is_wanted |= self.is_skipping  # so that a confirmation ends it
+                self._wake()
+        end = max(0, len(finished) - (max(0, late) if error is None else 1))
+        self.outcomes.message_handled(*finished[:end])
+        for each in finished[end:]:
+            self._on_failure(each, LATE if error is None else TopicFailure(rejection_reason(error), False, setback))
 
     def _note_progress(self, finished: list[bytes]) -> None:
         now, in_hand = trio.current_time(), self._awaited_in_hand

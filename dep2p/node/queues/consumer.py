@@ -12,12 +12,13 @@ from dep2p.base.arguments import WrongTypeError, check_number, checks_arguments,
 from dep2p.base.callbacks import ignore
 from dep2p.base.encoding.bodies import decoder_of
 from dep2p.base.encoding.typed_handlers import DecodedQueueMessages
+from dep2p.base.lateness import is_late
 from dep2p.calls.queues.unsettled import UnsettledWatch, log_stale_result
 from dep2p.errors import NotInFlightError
 from dep2p.node.queues.call_watch import CallWatch
 from dep2p.node.queues.sealing import QueueSealing
 from dep2p.node.queues.types import CONFIRM_TIMEOUT_S, MessageDelivery, not_confirmed
-from dep2p.protocols.queues.attributes import Attributes, decode_attributes
+from dep2p.protocols.queues.attributes import Attributes, decode_attributes, shown_attributes
 from dep2p.protocols.queues.flow.retries import delay_ms_of
 from dep2p.protocols.queues.names import message_id
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle, Settled
@@ -86,7 +87,10 @@ class Consumer(ABC):
                 return opened
 
     def opened(self, deliveries: list[MessageDelivery]) -> list[MessageDelivery]:
-        """Return deliveries with their payloads opened; fail and leave out those that this node cannot open."""
+        """Return deliveries with their payloads opened; settle and leave out those that are late or stay sealed."""
+        if late := {id(each): each for each in deliveries if each.late_at_s is not None and is_late(each.late_at_s)}:
+            self.settle([DeliveryResult(Settle.LATE, each.partition, each.seq) for each in late.values()])
+            deliveries = [each for each in deliveries if id(each) not in late]
         if self.sealing is None:
             return deliveries
         opened, results = self.sealing.open_deliveries(self.queue, deliveries)
@@ -189,6 +193,7 @@ class QueueMessage[BodyT = bytes]:
         "_scopes",
         "body",
         "deadline_s",
+        "late_at_s",
     )
 
     def __init__(self, consumer: Consumer, delivery: MessageDelivery) -> None:
@@ -197,6 +202,8 @@ class QueueMessage[BodyT = bytes]:
         self.body: BodyT = delivery.body  # type: ignore[assignment]
         """The body as the producer published it, or the decoded body if the consumer specified a type."""
         self._attributes: Attributes | None = None
+        self.late_at_s: float | None = delivery.late_at_s
+        """Its deadline, on a clock that only dep2p reads."""
         self._has_result = self._is_back = self._is_retried = False
         self._scopes: list[trio.CancelScope] = []
         self.deadline_s: float = delivery.deadline_s
@@ -237,7 +244,7 @@ class QueueMessage[BodyT = bytes]:
     def attributes(self) -> Attributes:
         """Key, tags, priority and headers."""
         if self._attributes is None:
-            self._attributes = decode_attributes(self._delivery.attributes)
+            self._attributes = shown_attributes(decode_attributes(self._delivery.attributes))
         return self._attributes
 
     @property
@@ -412,7 +419,7 @@ class Messages:
             # One at a time: messages that still wait in the consumer go back without an attempt.
             self._since_checkpoint += 1
             delivery = consumer.receive_nowait() if self._since_checkpoint < BATCH_ITEMS else None
-            if delivery is not None and delivery.body[:MARK_BYTES] == MARK:
+            if delivery is not None and (delivery.body[:MARK_BYTES] == MARK or delivery.late_at_s is not None):
                 delivery = next(iter(consumer.opened([delivery])), None)
             if delivery is None:
                 self._since_checkpoint = 0

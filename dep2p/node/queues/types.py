@@ -78,6 +78,8 @@ class MessageDelivery(Struct, frozen=True, gc=False):
     body: bytes
     epoch: int = 0
     """In an exclusive channel: the epoch of the partition's lock when it was delivered."""
+    late_at_s: float | None = None
+    """The end of its time to live, or of the queue's: see lateness.py."""
     was_sealed: bool = False
     """Whether this node has opened its body."""
 
@@ -94,6 +96,7 @@ def arrived(messages: Sequence[Delivered], now: float, epoch: int = 0) -> list[M
             each.attributes,
             each.body,
             epoch,
+            each.late_at_s,
         )
         for each in messages
     ]

@@ -87,15 +87,23 @@ class Outbox:
             delivery.forget_lost(message_id, peer=self._peer(peer, realm)) for _name, delivery in self._chosen(realm)
         )
 
-    async def replay(self, message_id: str | None = None, *, peer: str | None = None, realm: RealmChoice = None) -> int:
+    async def replay(
+        self,
+        message_id: str | None = None,
+        *,
+        peer: str | None = None,
+        realm: RealmChoice = None,
+        expired: bool = False,
+    ) -> int:
         """Resend one lost message, all lost messages for a peer, or all of them.
 
+        One whose chosen ``ttl_s`` has ended is resent only by its id, or with ``expired``.
         Each is sent as a new message, with a fresh time to live. Returns how many. Waits while the outbox is full.
         Raises StoreError.
         """
         replayed = 0
         for _name, delivery in self._chosen(realm):
-            replayed += await delivery.replay(message_id, peer=self._peer(peer, realm))
+            replayed += await delivery.replay(message_id, peer=self._peer(peer, realm), expired=expired)
         return replayed
 
     @asynccontextmanager

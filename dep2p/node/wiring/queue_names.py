@@ -9,7 +9,9 @@ from typing import Final
 import trio
 
 from dep2p.base.flag import Flag
+from dep2p.base.lateness import LateMessageError, is_late
 from dep2p.base.seams import entropy
+from dep2p.base.system.clocks import boot_s
 from dep2p.errors import Dep2pError, HandlerError, QueueFullError, StoreError, StoreFullError
 from dep2p.node.delivery.receipts import Receipt
 from dep2p.node.messaging.service import Messaging
@@ -27,7 +29,7 @@ lazy from dep2p.node.delivery.service import ReliableDelivery
 lazy from dep2p.node.queues.access import require_host, rights_name
 lazy from dep2p.node.queues.following.locator import ChannelLocator
 lazy from dep2p.node.wiring.queue_copies import QueueCopies
-lazy from dep2p.protocols.queues.attributes import with_dedup_id
+lazy from dep2p.protocols.queues.attributes import with_deadline, with_dedup_id
 lazy from dep2p.protocols.queues.queue import Queue
 lazy from dep2p.protocols.queues.wire.frames import WireMessage
 
@@ -259,8 +261,11 @@ class QueueNames:
             raise HandlerError("a publish from an outbox is a reliable message with the headers queue and attributes")
         give_up_s = trio.current_time() + _ROOM_WAIT_S
         while True:
+            if is_late(late_at_s := message.late_at_s):  # it has waited for room
+                raise LateMessageError
             try:
-                await self._queues.service().publish_for(message.peer, name, [WireMessage(attributes, message.body)])
+                timed = attributes if late_at_s is None else with_deadline(attributes, late_at_s - boot_s())
+                await self._queues.service().publish_for(message.peer, name, [WireMessage(timed, message.body)])
             except (Dep2pError, ValueError) as error:
                 is_overdue = trio.current_time() >= give_up_s and not isinstance(error, StoreFullError)
                 if is_overdue or not isinstance(error, QueueFullError | StoreError):

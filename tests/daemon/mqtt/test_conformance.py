@@ -332,13 +332,13 @@ async def test_a_full_window_delays_no_pubrel_after_a_reconnection(autojump_cloc
     assert await client.payloads() == [b"3"]
 
 
-async def test_expiry_interrupts_no_qos_2_exchange(autojump_clock, site):
+async def test_a_qos_2_exchange_ends_with_a_release_once_its_message_has_expired(autojump_clock, site):
     reader, writer = await site.subscriber("a", "r", **PERSISTENT), await site.connect()
     await exchange(writer, writer.publish_packet("a", b"x", 2, properties=b"\2\0\0\0\2"))
     await reader.drop()
     await trio.sleep(5)
     assert await exchange(writer, packet(0x62, b"\0\1")) == [(0x70, b"\0\1")]
-    assert await (await site.connect("r", **PERSISTENT)).payloads() == [b"x"]
+    assert await exchange(await site.connect("r", **PERSISTENT), b"") == [(0x62, b"\0\1")]
 
 
 @pytest.mark.parametrize(("qos", "refusal"), [(1, 0x40), (2, 0x50), (2, None)])

@@ -52,7 +52,7 @@ def test_lasting_messages_survive_any_number_of_expired_ones_between_them(tmp_pa
     run_seeded(run, seed=seed)
 
 
-async def test_expired_jobs_make_room_but_one_that_was_sent_stays(autojump_clock):
+async def test_expired_jobs_make_room_and_one_that_was_sent_is_not_sent_again(autojump_clock):
     async with open_sites(backlog_bytes_max=100_000) as (site,):
         one_at_a_time = {"clean": False, "properties": PERSISTENT["properties"] + b"\x21\0\1"}
         await site.subscriber("$share/g/jobs", "worker", **one_at_a_time)
@@ -60,4 +60,4 @@ async def test_expired_jobs_make_room_but_one_that_was_sent_stays(autojump_clock
         await publish_brief(office, "jobs", 15)
         await trio.sleep(10)
         await office.publish("jobs", b"new", 1)
-        assert await (await site.connect("worker", **PERSISTENT)).payloads() == [bytes(10_000), b"new"]
+        assert await (await site.connect("worker", **PERSISTENT)).payloads() == [b"new"]

@@ -133,12 +133,13 @@ async def test_a_site_that_stops_for_long_repeats_and_strands_nothing(autojump_c
         assert await (await stopping.connect("worker", **PERSISTENT)).payloads(wait_s=60) == []
 
 
-async def test_a_programs_jobs_outlast_their_time_to_live_while_all_workers_are_away(autojump_clock):
+async def test_a_programs_jobs_wait_for_their_time_to_live_while_all_workers_are_away(autojump_clock):
     async with open_sites(2, natives=1) as (*sites, node):
         for each in sites:
             await (await each.subscriber(SHARE, "worker", **PERSISTENT)).drop()
         for each in JOBS[:10]:
-            await node.publish_reliably("jobs", each, ttl_s=5)
+            await node.publish_reliably("jobs", each, ttl_s=60)
+        await node.publish_reliably("jobs", b"brief", ttl_s=5)
         await trio.sleep(30)
         assert sorted(await (await sites[0].connect("worker", **PERSISTENT)).payloads(wait_s=5)) == JOBS[:10]
         assert not node.delivery().lost()

@@ -44,7 +44,7 @@ async def test_expired_and_oversized_messages_stall_no_session(autojump_clock):
         await reader.drop()
         await site.restart()
         await trio.sleep(10)
-        assert await (await site.connect("reader", **ONE_AT_A_TIME)).payloads() == [b"begun", b"last"]
+        assert await (await site.connect("reader", **ONE_AT_A_TIME)).payloads() == [b"last"]
 
 
 async def test_the_jobs_of_an_expired_session_reach_a_worker_at_another_site(autojump_clock):

@@ -308,7 +308,7 @@ async def test_a_subscriber_that_was_cut_off_gets_all_that_has_not_expired(firm,
         await lasting.wait()
         with pytest.raises(DeliveryFailedError):
             await brief.wait()
-        assert "failed" in await warnings_of(sender)
+        assert ("failed" in await warnings_of(sender)) == (span_s / 2 > 300)  # a short command may expire
 
 
 @pytest.mark.parametrize(

@@ -25,6 +25,13 @@ ROWS = {
         "Its handler raises": "a_handler_that_raises_fails_the_receipt",
     },
     "simulation/failures/test_durable_handlers.py": {"has a durable handler": "a_key_waits_for_its_failed_message"},
+    "simulation/deadlines/test_telling.py": {
+        "| the sender": "a_receipt_says_unrun_only",
+        "| a subscription": "a_slow_loop_gets_each_reading_or_a_gap",
+        "| a channel": "a_worker_leaves_a_dead_letter_of_a_late_job",
+        "| the operator": "only_a_short_command_that_no_capture_has_missed",
+        "the reader has not begun it": "a_durable_name_gets_a_history_gap",
+    },
     "simulation/failures/test_dying_programs.py": {
         "| keeps dying on it": "a_deadly_message_is_named_and_fails",
         "embeds its node": "the_sender_names_the_message_that_kills_a_program_with_its_embedded_node",

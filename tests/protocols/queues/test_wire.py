@@ -88,7 +88,7 @@ def test_counts_over_the_bound_are_refused_before_anything_is_made() -> None:
     with pytest.raises(ProtocolError, match="entries"):
         wire.decode_deliver(b"\xff\xff\xff\xff")
     with pytest.raises(ProtocolError, match="kind"):
-        wire.decode_settle(wire.encode_settle(5, 0, [DeliveryResult(9, 1, 1)])[12:])
+        wire.decode_settle(wire.encode_settle(5, 0, [DeliveryResult(99, 1, 1)])[12:])
 
 
 def test_vector_of_a_publish() -> None:

@@ -21,6 +21,8 @@ class WatchedConsumer:
         self.receipts: ReadReceipts = ReadReceipts(asks_first=asks_first)
         self.is_stopped: bool = False
         """Whether the client gets nothing more, and its unread messages went to other consumers."""
+        self.skipped: trio.Semaphore = trio.Semaphore(0)
+        """The late messages that the client has skipped. A loop with a count needs another one for each."""
         self._is_winding_down = False
         self._maybe_begun: set[Key] = set()
         """The deliveries without a receipt or a result that `wind_down` could not release."""

@@ -10,6 +10,7 @@ import trio
 from msgspec import msgpack
 
 from dep2p.base.concurrency.wait_queue import Sleeper
+from dep2p.base.system.clocks import boot_s
 from dep2p.errors import Dep2pError, ErrorCode, ProtocolError, StreamClosedError
 from dep2p.host.interface import ByteStream
 from dep2p.node.delivery.dated_notes import DatedNotes
@@ -27,6 +28,7 @@ from dep2p.protocols.delivery.parcels import (
     SIGNATURE_BYTES,
     LaneReport,
     Parcel,
+    ParcelUpload,
     decode_upload,
     decoded,
     forwarding_frame,
@@ -34,6 +36,7 @@ from dep2p.protocols.delivery.parcels import (
 from dep2p.protocols.delivery.records import TopicRecord, decode_topic_record
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.wire.frame import Frame, FrameType
+from dep2p.protocols.wire.levels import DEADLINES
 from dep2p.types import PeerId, peer_id_bytes
 
 _LINKS_MAX: Final = 16
@@ -58,10 +61,16 @@ class _AuthorLink:
         self.link: SessionLink = log.context.make_link(stream, calls)
 
     def _on_frames(self, _link: SessionLink, frames: list[Frame]) -> None:
-        self.uploads += frames
+        if len(uploads := [each for each in frames if each.type != FrameType.CLOCK]) < len(frames):
+            self.send_clock()
+        self.uploads += uploads
         if len(self.uploads) > 1:
             raise ProtocolError("an upload came before the answer to the last one")
         self.sleeper.wake()
+
+    def send_clock(self) -> None:
+        with suppress(StreamClosedError):
+            self.link.out.put_urgent(forwarding_frame(FrameType.CLOCK, boot_s()))
 
     def _collect(self, _bytes_max: int) -> list[bytes]:
         due, self.due = self.due, {}
@@ -111,6 +120,8 @@ class ParcelKeeper:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._answer_all, inlet)
                 (inlet.link.start if self._membership.is_verified(stream.connection) else inlet.link.lose_membership)()
+                if inlet.link.level >= DEADLINES:
+                    inlet.send_clock()
                 await inlet.link.run()
             if isinstance(error := inlet.link.error, ProtocolError) and error.code == ErrorCode.MESSAGE_TOO_LARGE:
                 self._context.counts["parcels_refused_too_large"] += 1
@@ -144,7 +155,7 @@ class ParcelKeeper:
             report.cursor = self._cursors.get(key)
             report.held = msgpack.decode(self._held.get(key) or b"\x92\xc4\x00\x00", type=tuple[bytes, int])
         try:
-            entries = await self._store(author, reports, upload.parcels, parcels)
+            entries = await self._store(author, reports, upload, parcels)
         except Dep2pError:
             entries = []
             for report in reports.values():
@@ -184,7 +195,7 @@ class ParcelKeeper:
         return sum(each.backlog_bytes for each in self._log.lanes_of(reader) if each.lane in PARCEL_LANES)
 
     async def _store(
-        self, author: PeerId, reports: dict[_Lane, LaneReport], encoded: list[bytes], parcels: list[Parcel]
+        self, author: PeerId, reports: dict[_Lane, LaneReport], upload: ParcelUpload, parcels: list[Parcel]
     ) -> list[RecordEntry]:
         """Append an upload's parcels to their readers' lanes, await the commit, and return the outbox entries.
 
@@ -192,7 +203,7 @@ class ParcelKeeper:
         and the errors of `LogAppender.append`.
         """
         entries, last, allows = list[RecordEntry](), dict[_Lane, tuple[bytes, int]](), self._rights.allows
-        for data, parcel in zip(encoded, parcels, strict=True):
+        for data, parcel in zip(upload.parcels, parcels, strict=True):
             topics, lanes = {each.topic for each in parcel.records}, list[PeerSender]()
             may_publish = all(allows(author, RightKind.PUBLISH, topic) for topic in topics)
             for address in parcel.addresses:
@@ -204,7 +215,11 @@ class ParcelKeeper:
                     lanes.append(self._log.lane(reader, PARCEL_LANES[address.lane == CLIENT_LANE]))
                     last[lane] = parcel.records[-1].run, address.first + len(parcel.records) - 1
             record = TopicRecord(parcel.records[0].topic, parcel.records[0].seqno, b"", data, author=author)
-            entries.append(_ParcelEntry(record, max(1, *parcel.left_s), partial(_same, lanes)))
+            record.is_timed, packed_s = bool(parcel.deadlines_ms), None
+            if record.is_timed and upload.packed_s is not None:
+                self._context.ages.note_sleep()
+                packed_s = trio.current_time() - min(max(0.0, boot_s() - upload.packed_s), parcel.ttl_s)
+            entries.append(_ParcelEntry(record, parcel.ttl_s, partial(_same, lanes), packed_s))
             await self._log.appender.append(entries[-1], wait=False)
         for each in entries:
             await each.stored()

@@ -82,10 +82,18 @@ def make_parcel(
     log: MessageLog, addresses: Sequence[ParcelAddress], receipts: Sequence[Receipt], records: list[TopicRecord]
 ) -> Parcel:
     """Build an unsigned parcel, with each message's current age and remaining time to live."""
+    log.context.ages.note_sleep()
     now = trio.current_time()
     ages_s = [max(0, int(now - each.created_s)) for each in receipts]
     left_s = [seconds_left(each, now, log.policy.age_max_s) for each in receipts]
-    return Parcel(addresses, records, ages_s, left_s, has_default_ttl=folded([not each.ttl_s for each in receipts]))
+    deadlines_ms = [
+        max(0, int((each.created_s + each.ttl_s - now) * 1_000)) if each.ttl_s and its.ttl_is_deadline else None
+        for each, its in zip(receipts, records, strict=True)
+    ]
+    if deadlines_ms.count(None) == len(deadlines_ms):
+        deadlines_ms = []
+    has_default_ttl = folded([not each.ttl_s for each in receipts])
+    return Parcel(addresses, records, ages_s, left_s, has_default_ttl=has_default_ttl, deadlines_ms=deadlines_ms)
 
 
 def sign_parcel(log: MessageLog, parcel: Parcel) -> bytes:

@@ -13,6 +13,7 @@ from typing import Final, Protocol
 import trio
 
 from dep2p.base.concurrency.wait_queue import Sleeper
+from dep2p.base.system.clocks import boot_s
 from dep2p.errors import Dep2pError, MessageTooLargeError, ProtocolError, StreamClosedError
 from dep2p.errors.outside_text import one_line
 from dep2p.host.interface import Connection
@@ -259,6 +260,8 @@ class ParcelUploads:
             lanes[:] = chosen
             self._sleeper.wake()
         link = self._idle.pop() if self._idle else await self._open(holder)
+        ttls_s = [each.ttl_s for page in chosen.values() for each, its in page if each.ttl_s and its.ttl_is_deadline]
+        packed_s = await link.holders_time_s(min(ttls_s)) if ttls_s else None
         # A reader may have returned while the pages were read or the stream was opened.
         chosen = {each: page for each, page in chosen.items() if each.held is not None and self._may_upload(each)}
         try:
@@ -268,7 +271,7 @@ class ParcelUploads:
                 self._log.recalls.note_upload(each.lane, holder.peer)
             questions = [(peer_id_bytes(each.lane.peer), each.lane.lane) for each in asked]
             try:
-                reports = await link.request(ParcelUpload(parcels, questions))
+                reports = await link.request(ParcelUpload(parcels, questions, packed_s=packed_s))
             except MessageTooLargeError as error:
                 reports = []  # these lanes count as refused, so that the author's others go on
                 self._context.counts["uploads_refused_too_large"] += 1
@@ -337,9 +340,9 @@ class ParcelUploads:
             state.sleeper.wake()
 
     async def _open(self, holder: Connection) -> UploadLink:
-        context = self._context
+        context, opened_s = self._context, boot_s()
         stream = await holder.open_stream(context.upload_protocol, timeout_s=context.limits.stream_open_timeout_s)
-        self._links.append(made := UploadLink(context, stream, self._on_report, self._on_end))
+        self._links.append(made := UploadLink(context, stream, self._on_report, self._on_end, opened_s))
         made.link.start()
         context.start(made.link.run)
         self.review()

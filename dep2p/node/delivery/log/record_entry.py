@@ -43,7 +43,10 @@ class RecordEntry(LogEntry):
         record: TopicRecord,
         ttl_s: float,
         lanes_of: Callable[[str], list[PeerSender]],
+        since_s: float | None = None,
     ) -> None:
+        """``ttl_s`` counts from ``since_s`` on trio's clock, or else from when there is room."""
+        self._since_s = since_s
         self.name: str = record.topic
         self.ttl_s = ttl_s
         self.size_bytes: int = len(record.data) + len(record.headers) + OVERHEAD_BYTES
@@ -59,7 +62,11 @@ class RecordEntry(LogEntry):
 
     def write(self, lanes: Sequence[PeerSender]) -> list[Receipt]:
         self._record.run = b""
-        return record_receipts(self._record, self.ttl_s, lanes)
+        receipts = record_receipts(self._record, self.ttl_s, lanes)
+        if self._since_s is not None:
+            for each in receipts:
+                each.created_s = self._since_s
+        return receipts
 
 
 class MovedEntry(LogEntry):

@@ -6,15 +6,20 @@ take no more space there than they did in the outbox.
 """
 
 from collections import Counter
-from collections.abc import AsyncGenerator, Iterable, Sequence
+from collections.abc import AsyncGenerator, Sequence
 from typing import Final
 
 from dep2p.base.limits import Limits
+from dep2p.gossipsub.chained_headers import decoded_chained_headers
 from dep2p.node.delivery.base.journal import Journal
 from dep2p.node.delivery.losses.gaps import DropReports
+from dep2p.node.history.capture.chain_links import is_brought_to
+from dep2p.node.pubsub.logged import mark_of
 from dep2p.protocols.delivery.lost import LostMessage, LostMessages
 from dep2p.protocols.delivery.outcome_codes import MessageOutcome, OutcomeCode
+from dep2p.protocols.delivery.records import CopyPurpose, decode_topic_record
 from dep2p.protocols.delivery.sender import TOO_OLD
+from dep2p.protocols.delivery.states import PATIENCE_S, DeliveryState
 from dep2p.storage.delivery_store import shelf_of
 from dep2p.types import RealmId
 
@@ -23,6 +28,18 @@ EXPIRED_WHILE_OFF: Final = MessageOutcome(
 )
 _DISK_SHARE: Final = 1 / 16
 """The share of the outbox's room that lost messages may use. Otherwise a message that gives way would free nothing."""
+
+
+def _is_intended(message: LostMessage) -> bool:
+    """Whether a message expired as its sender meant it to: within `PATIENCE_S`, and without a hole in a capture."""
+    if message.state != DeliveryState.EXPIRED or message.ttl_ms > 1_000 * PATIENCE_S or not message.is_late(0):
+        return False
+    if message.head:
+        return True
+    record = decode_topic_record(message.body)
+    if message.code is OutcomeCode.TOO_LATE or record.purpose is not CopyPurpose.READERS:
+        return record.purpose not in (CopyPurpose.ALSO_CAPTURES, CopyPurpose.ONLY_CAPTURES)
+    return not is_brought_to(decoded_chained_headers(record.headers), mark_of(message.peer))
 
 
 class LostList:
@@ -37,6 +54,12 @@ class LostList:
         self._shelf = shelf_of(realm_id)
         self._shelved: Counter[str] = Counter()
         """How many lost messages are only on disk, by receiver."""
+        self._intended: set[str] = set()
+
+    @property
+    def intended_count(self) -> int:
+        """How many of the messages have expired as their sender intended, which is no trouble."""
+        return len(self._intended)
 
     def __len__(self) -> int:
         return len(self._latest) + self._shelved.total()
@@ -49,9 +72,10 @@ class LostList:
         """Return the receivers of all lost messages, in memory and on disk."""
         return {*self._shelved, *(each.peer for each in self.all())}
 
-    def restore(self, latest: Iterable[LostMessage], shelved: Counter[str]) -> None:
+    def restore(self, latest: Sequence[LostMessage], shelved: Counter[str]) -> None:
         """Load the latest lost messages after a restart, and the counts of those that stay on disk."""
         self._shelved = shelved
+        self._intended = {each.id for each in latest if _is_intended(each)}
         self._push_out(self._latest.restore(latest))
 
     def add(self, message: LostMessage) -> None:
@@ -60,15 +84,19 @@ class LostList:
         The caller writes the message to disk, in the commit that removes it from its lane.
         """
         room_bytes = min(self._journal.store.capacity_bytes, self._outbox_bytes_max)
+        if _is_intended(message):
+            self._intended.add(message.id)
         self._push_out(self._latest.add(message, room_bytes * _DISK_SHARE))
 
     def _push_out(self, messages: list[LostMessage]) -> None:
         self._journal.forget_lost(self._realm_id, messages)
         for each in messages:
+            was_intended = each.id in self._intended
+            self._intended.discard(each.id)
             if each.code is OutcomeCode.EXPIRED_WHILE_OFF:
                 self._journal.keep_lost(self._shelf, each)
                 self._shelved[each.peer] += 1
-            else:
+            elif not was_intended:
                 self._drops.lose("messages_lost_forgotten")
 
     def _chosen(self, message_id: str | None, peer: str | None) -> list[LostMessage]:
@@ -95,6 +123,7 @@ class LostList:
         """Delete messages that `all` or `pages` has returned."""
         for each in messages:
             if self._latest.take(each.id) is not None:
+                self._intended.discard(each.id)
                 self._journal.forget_lost(self._realm_id, [each])
             elif each.code is OutcomeCode.EXPIRED_WHILE_OFF:
                 self._journal.forget_lost(self._shelf, [each])

@@ -12,6 +12,7 @@ import trio
 from msgspec import Struct, structs
 
 from dep2p.base.concurrency.wait_queue import Sleeper
+from dep2p.base.system.clocks import boot_s
 from dep2p.node.delivery.arrival import Arrival, TopicAnswer
 from dep2p.node.delivery.context import DeliveryContext
 from dep2p.node.delivery.receiving.parcel_check import CheckedParcel
@@ -100,7 +101,7 @@ class MeshReader:
         if sum(each.size_bytes for one in sources.values() for each in one.line.waiting()) > _WAITING_BYTES_MAX:
             self._context.counts["mesh_messages_dropped"] += 1
             return
-        waiting = _Waiting(checked, address, len(passed.data), trio.current_time())
+        waiting = _Waiting(checked, address, len(passed.data), boot_s())
         source.line.put(address.first, len(checked.messages), waiting)
         source.latest_id = passed.parcel_id
         source.sleeper.wake()
@@ -126,7 +127,8 @@ class MeshReader:
 
 
 def _opened(source: _MeshSource, number: int, waiting: _Waiting) -> OpenedParcel:
-    age_s = int(trio.current_time() - waiting.came_s)
+    age_s = int(boot_s() - waiting.came_s)
     outer = Arrival(source, number, source.peer, waiting.checked.messages[0], age_s=age_s)
+    outer.late_at_s = waiting.came_s + waiting.checked.parcel.ttl_s
     outer.let_go()
     return OpenedParcel(outer, waiting.checked, waiting.address)

@@ -39,6 +39,7 @@ class LocalPrograms:
             put_gossiped=self.intake.put_gossiped,
             handled=verdicts.handled,
             failed=verdicts.failed,
+            late=verdicts.late_at_worker,
             unread=verdicts.give_back,
         )
 

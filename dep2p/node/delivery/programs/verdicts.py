@@ -4,9 +4,10 @@
 |---|---|
 | handles the message | handled |
 | fails on it, or is the last to hold it when its full buffer drops it | rejected |
+| is the last to hold it, and has not begun it by its deadline | rejected; or handled, if a capture or session has it |
 | is the last to hold it, and ends without finishing it | unsubscribed: resend it, with all later ones |
 
-The first two are *verdicts*, and final. Only a message's first verdict counts, until its author replays it.
+The first three are *verdicts*, and final. Only a message's first verdict counts, until its author replays it.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -18,7 +19,7 @@ from dep2p.node.delivery.programs.ended_scripts import EndedScripts
 from dep2p.node.delivery.programs.message_states import HANDLED, MessageStates, ProgramVerdict
 from dep2p.node.delivery.programs.seat_store import SeatStore
 from dep2p.node.pubsub.logged import LoggedTopics
-from dep2p.protocols.delivery.outcome_codes import SUCCESS, MessageOutcome, OutcomeCode, handler_failure
+from dep2p.protocols.delivery.outcome_codes import SUCCESS, TOO_LATE, MessageOutcome, OutcomeCode, handler_failure
 
 _OVERFLOWED: Final = MessageOutcome(
     OutcomeCode.READER_FULL, "plain publishes pushed it out of the subscription's full buffer"
@@ -43,6 +44,8 @@ class ProgramVerdicts:
         self._store = store
         self._scripts = scripts
         self._logged = logged
+        self._missed: dict[bytes, list[Callable[[], None]]] = {}
+        """For a message that others still hold, the calls that give a gap to each program that was too late for it."""
         self._may_wait_needlessly = False
         """True once a message has waited for a program although it can be confirmed without one, as when a capture has
         stored it. Until then, `on_filter_gone` has nothing to do."""
@@ -65,6 +68,28 @@ class ProgramVerdicts:
         if will_be_reported:
             self._allow_replay(message_id)
 
+    def late(self, message_id: bytes, tell_gap: Callable[[], None], *, is_open: bool) -> None:
+        """Act on a message that one program has not begun by its deadline. ``is_open``: it has no verdict yet.
+
+        An author reports each of its losses to all programs. So ``tell_gap`` is called only if the author has none.
+        """
+        if not is_open:
+            tell_gap()
+            return
+        self._missed.setdefault(message_id, []).append(tell_gap)
+        if self.states.is_held(message_id):
+            return
+        copies = self.states.awaiting(message_id)
+        if copies and not any(each.is_kept for each in copies):
+            del self._missed[message_id]
+            self.reject(message_id, TOO_LATE)
+        else:
+            self._decide((message_id,), HANDLED if copies else ProgramVerdict("rejected", TOO_LATE))
+
+    def late_at_worker(self, message_id: bytes, tell_gap: Callable[[], None]) -> None:
+        """Do `late` for a subscription without a seat."""
+        self.late(message_id, tell_gap, is_open=self.states.take_from_worker(message_id))
+
     def overflowed(self, message_id: bytes) -> None:
         """Reject a message that a seat's full buffer has dropped, unless another program has or finished it."""
         if self._store.table.is_unsettled(message_id) and not self.states.is_held(message_id):
@@ -78,6 +103,9 @@ class ProgramVerdicts:
     def _decide(self, message_ids: Sequence[bytes], verdict: ProgramVerdict) -> None:
         self._scripts.forget(message_ids)  # or they would be rejected later, as what a script has left unread
         self.states.decide(message_ids, verdict)
+        for message_id in message_ids if self._missed else ():
+            for tell_gap in self._missed.pop(message_id, ()):
+                tell_gap()
         self._store.save()
         if self.room.tasks:
             self.room.wake_all()
@@ -123,6 +151,7 @@ class ProgramVerdicts:
         """Make authors resend the messages that a program has returned unhandled, unless another program holds them."""
         for message_id in message_ids:
             if not self.states.is_held(message_id):
+                self._missed.pop(message_id, None)  # its author will report it
                 self.states.is_lane_behind = True  # so that this node's next publish does not overtake the resend
                 self._report_unread(message_id)
 

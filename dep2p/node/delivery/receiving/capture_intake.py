@@ -82,7 +82,8 @@ class CaptureIntake:
     async def _commit(self, arrivals: list[Arrival]) -> tuple[list[Arrival], Mapping[bytes, Dep2pError]]:
         """Store the messages that have a signature. Returns those, and by message id the errors of any that failed."""
         signed = self._proved(arrivals)
-        return signed, await self._captures.store([each.message for each in signed]) if signed else {}
+        deadlines = {each.message.id: each.late_at_s for each in signed if each.late_at_s is not None}
+        return signed, await self._captures.store([each.message for each in signed], deadlines) if signed else {}
 
     def _is_due_here(self, arrival: Arrival) -> bool:
         """Whether the author counts on a capture at this member to store the message."""

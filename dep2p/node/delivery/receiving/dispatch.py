@@ -10,6 +10,7 @@ from collections.abc import Callable
 import trio
 from msgspec import structs
 
+from dep2p.base.system.clocks import boot_s
 from dep2p.errors import MessageTooLargeError, StoreError, StreamClosedError
 from dep2p.node.delivery.arrival import Arrival
 from dep2p.node.delivery.base.journal import STORE_RETRY_S
@@ -156,11 +157,18 @@ class ProgramDispatch:
                 record = structs.replace(each.record, author=each.author)
                 if not self._topic_facts(each).has_program:  # it must not wait for a program that has never subscribed
                     record.purpose = CopyPurpose.ONLY_SEATS
-                await self._log.appender.append(entry := RecordEntry(record, TTL_MAX_S, self._program_lanes))
+                record.is_timed, ttl_s = each.late_at_s is not None, TTL_MAX_S
+                if each.late_at_s is not None:
+                    self._context.ages.note_sleep()
+                    ttl_s = min(ttl_s, max(0.001, each.late_at_s - boot_s()))
+                entry = RecordEntry(
+                    record, ttl_s, self._program_lanes, trio.current_time() if record.is_timed else None
+                )
+                await self._log.appender.append(entry)
                 # Running programs need not wait for the commit.
                 if entry.kept and each.payload is not None and not self._programs.states.has_come(each.message.id):
-                    content = SeatedMessage(each.message, each.author, each.payload)
-                    self._programs.intake.offer_early(content, TTL_MAX_S, each.groups, is_caught_up=is_caught_up)
+                    content = SeatedMessage(each.message, each.author, each.payload, each.late_at_s)
+                    self._programs.intake.offer_early(content, ttl_s, each.groups, is_caught_up=is_caught_up)
                 appended.append((each, entry))
         except StreamClosedError:  # this node stops: its next run gets the rest
             pass

@@ -1,23 +1,30 @@
 """Encodes a lane's messages as frames, with one signature for each frame of publishes."""
 
+import logging
 from collections.abc import Iterator
 from itertools import groupby
 from typing import Final
 
+import trio
 from msgspec import structs
 
 from dep2p.base.limits import delivery_age_s
+from dep2p.base.system.clocks import boot_s
 from dep2p.host.interface import Connection
 from dep2p.node.delivery.base.signatures import sign_records
 from dep2p.node.delivery.context import DeliveryContext
 from dep2p.node.delivery.receipts import Receipt, seconds_left
 from dep2p.protocols.delivery.lanes import HELD_JOB_LANES, PARCEL_LANES, TOPIC_LANES
+from dep2p.protocols.delivery.parcels import forwarding_frame
 from dep2p.protocols.delivery.records import RECORDS_MAX, RecordBatch, decode_topic_record, encode_records
 from dep2p.protocols.delivery.wire import encode_batch, fits_batch
+from dep2p.protocols.timing.peer_clock import PeerClock
 from dep2p.protocols.wire.compression import Compression
 from dep2p.protocols.wire.frame import HEADER, HEADERS, VERSION, FrameType
 from dep2p.protocols.wire.payload import compressed_body
 from dep2p.types import peer_id_bytes
+
+_logger = logging.getLogger("dep2p.delivery")
 
 _ACK_REQUEST: Final = int(FrameType.ACK_REQUEST)
 _DIRECT_ITEMS: Final = 64
@@ -30,7 +37,11 @@ _RECORDS_BYTES: Final = 32_768
 class FrameWriter:
     """The encoder of one link. Its methods return lists of byte strings, to be written in order."""
 
-    def __init__(self, context: DeliveryContext, connection: Connection) -> None:
+    def __init__(self, context: DeliveryContext, connection: Connection, clock: PeerClock | None) -> None:
+        """``clock`` is None if the receiver's release knows no deadlines."""
+        self._context = context
+        self._clock = clock
+        self.has_stated_deadlines: bool = False
         zstd, bytes_min = context.zstd_for(connection), context.limits.compress_bytes_min
         self._compression = None if zstd is None else Compression(zstd, bytes_min)
         self._small_bytes = _SMALL_BYTES if zstd is None else min(bytes_min, _SMALL_BYTES)
@@ -46,6 +57,8 @@ class FrameWriter:
         pieces: list[bytes] = []
         for start in range(0, len(messages), _DIRECT_ITEMS):
             part = messages[start : start + _DIRECT_ITEMS]
+            if timed := [each for each in part if each.ttl_s]:
+                pieces += self._deadlines(timed)
             pieces += self._together(part) or [
                 piece for each in part for piece in self._single(each.number, each.head, each.body)
             ]
@@ -61,6 +74,20 @@ class FrameWriter:
                 for part in _parts(list(alike)):
                     pieces += self._records(part, now)
         return pieces
+
+    def _deadlines(self, messages: list[Receipt]) -> list[bytes]:
+        """Encode the frame that precedes these messages, and states their deadlines on the receiver's clock."""
+        if self._clock is None:
+            if (peer := messages[0].peer) not in self._context.without_deadlines:
+                self._context.without_deadlines.add(peer)
+                _logger.warning("%s runs an older release, so it may begin a message after its ttl_s: upgrade it", peer)
+            return []
+        self._context.ages.note_sleep()
+        self.has_stated_deadlines = True
+        now_s = boot_s()
+        lead_s = self._clock.to_peer(now_s, now_s) - trio.current_time()
+        stated = {each.number: lead_s + each.created_s + each.ttl_s for each in messages}
+        return [forwarding_frame(FrameType.DEADLINES, stated)]
 
     def _together(self, messages: list[Receipt]) -> list[bytes] | None:
         """Encode small, consecutive messages with equal headers as one frame. Returns None for any others."""
@@ -85,6 +112,8 @@ class FrameWriter:
             return encode_records(numbers, RecordBatch(bytes(64), questions), self._compression)
         is_parcel = messages[0].lane in PARCEL_LANES  # it has its author's signature
         signature = bytes(64) if is_parcel else sign_records(self._author, records, self._sign).signature
+        timed = [each for each, its in zip(messages, records, strict=True) if each.ttl_s and its.ttl_is_deadline]
+        deadlines = self._deadlines(timed) if timed else []
         ages_s = [int(now - each.created_s) for each in messages]
         takes_gaps = not is_parcel and len(messages[0].body) <= self._roomy_bytes
         gaps = self._gaps.to_send_with(messages) if takes_gaps else (dict[str, int](), 0)
@@ -92,7 +121,7 @@ class FrameWriter:
         if messages[0].lane in TOPIC_LANES:  # only these go straight into seats
             batch.left_s = [seconds_left(each, now, self._usual_ttl_s) for each in messages]
             batch.has_default_ttl = [not each.ttl_s for each in messages]
-        return encode_records(numbers, batch, self._compression)
+        return deadlines + encode_records(numbers, batch, self._compression)
 
 
 def _parts(messages: list[Receipt]) -> Iterator[list[Receipt]]:

@@ -25,6 +25,7 @@ from dep2p.protocols.queues.attributes import (
     ENVELOPE_FIRST,
     ENVELOPE_FRONT,
     HEADERS_FIRST,
+    LEFT_KEY,
     REPAIRED_KEY,
     SENDER_HEADER,
     readable_attributes,
@@ -101,19 +102,23 @@ def _sender_header(author: bytes) -> bytes:
     return _SENDER_KEY + encode_text(sender_of(author))
 
 
-def attributes_of(message: RpcMessage, stored_us: int = 0) -> bytes:
+def attributes_of(message: RpcMessage, stored_us: int = 0, left_ms: int | None = None) -> bytes:
     """Return the attributes under which a queue stores a message. Raises HeadersTooLargeError.
 
     ``stored_us``: for a message from another copy, when it was first stored.
+    ``left_ms``: the time from that first storing to its deadline, if it has one.
     """
     own = _ENVELOPE_KEY + encode_bytes(envelope_of(message)) + _sender_header(message.author)
     key = b"\x61k" + encode_text(message.topic)
-    room = ATTRIBUTES_BYTES_MAX - len(own) - len(key) - 5
+    left = b"" if left_ms is None else LEFT_KEY + encode_canonical(left_ms)
+    room = ATTRIBUTES_BYTES_MAX - len(own) - len(key) - len(left) - 5
     if room < 0:
         raise HeadersTooLargeError(f"its headers are {-room} bytes too large to be stored with its signature")
     copies: list[bytes] = []
     if stored_us and len(dated := REPAIRED_KEY + encode_canonical(stored_us)) <= room:
         copies, room = [dated], room - len(dated)
+    if left:
+        copies.append(left)
     if (
         0 < message.headers.size_bytes <= room and message.headers
     ):  # for consumers and filters; subscribers read the envelope

@@ -6,7 +6,7 @@ The code of queues is loaded only by a node that has a capturing queue.
 import logging
 import math
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import cached_property, lru_cache, partial
 from typing import Final, Protocol
@@ -21,6 +21,7 @@ from dep2p.base.concurrency.shared_nursery import shared_nursery
 from dep2p.base.flag import Flag
 from dep2p.base.limits import Limits
 from dep2p.base.topic_patterns import has_wildcard, includes, matcher, matches, pattern_tokens
+from dep2p.calls.topics import ReaderOptions
 from dep2p.errors import (
     AccessDeniedError,
     Dep2pError,
@@ -570,8 +571,10 @@ class Captures:
         """Return whether one queue of this node captures all these topics."""
         return any(all(map(matcher(queue.options.capture), topics)) for queue in self._running)
 
-    async def store(self, messages: Sequence[RpcMessage]) -> dict[bytes, Dep2pError]:
-        """Commit verified messages to each local queue that captures them.
+    async def store(
+        self, messages: Sequence[RpcMessage], deadlines: Mapping[bytes, float] | None = None
+    ) -> dict[bytes, Dep2pError]:
+        """Commit verified messages to each local queue that captures them, with any ``deadlines`` by message id.
 
         Returns the first error of each message that some queue could not store, by message id.
         """
@@ -587,7 +590,7 @@ class Captures:
                     for first in {message.author: message for message in reversed(its)}.values():
                         await each.repair.before_storing(first)
                     await each.repair.note_gaps(its)
-                    errors = await each.recorder.store(its) | errors
+                    errors = await each.recorder.store(its, deadlines or {}) | errors
                 except Dep2pError as error:
                     errors = {message.id: error for message in its} | errors
         return errors
@@ -666,7 +669,7 @@ class Captures:
 
     # Subscriptions
 
-    def subscribe(self, topic: str, catch_up: CatchUp, buffer_items: int, buffer_bytes: int) -> Subscription:
+    def subscribe(self, topic: str, catch_up: CatchUp, reading: ReaderOptions) -> Subscription:
         """Return a subscription that begins with history. Raises ``ValueError``, AccessDeniedError."""
         if has_wildcard(topic):
             pattern_tokens(topic)
@@ -681,7 +684,7 @@ class Captures:
             self._crash_loops,
             self._verified,
         )
-        reader = Reader(context, self._readers, self._start_reader, topic, catch_up, buffer_items, buffer_bytes)
+        reader = Reader(context, self._readers, self._start_reader, topic, catch_up, reading)
         return reader.subscription
 
     def _start_reader(self, reader: "Reader") -> None:

@@ -8,9 +8,19 @@ import trio
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dep2p.base.system.clocks import boot_s
 from dep2p.errors import Dep2pError, ProtocolError
 from dep2p.gossipsub.rpc import RpcMessage
-from dep2p.protocols.capture.wire import LISTED_MAX, Capture, CaptureRequest, FindOvertaken, FoundSeqs, Page, ReadLog
+from dep2p.protocols.capture.wire import (
+    LISTED_MAX,
+    Capture,
+    CaptureRequest,
+    FindOvertaken,
+    FoundSeqs,
+    Page,
+    ReadLog,
+    timed,
+)
 from dep2p.types import PeerId
 
 _OTHERS_WAIT_S: Final = 2.0
@@ -117,7 +127,16 @@ async def ask_all[SourceT, T](
 
 
 async def read_page(sources: Sources, source: CaptureSource, request: ReadLog) -> Page:
-    """Read a page of history, and reassemble a large message that comes in parts. Raises Dep2pError."""
+    """Read a page of history. Its rows with deadlines are `TimedRow`. Raises Dep2pError."""
+    asked_s, page = boot_s(), await _whole_page(sources, source, request)
+    if not (left_ms := page.left_ms):
+        return page
+    rows = [timed(row, asked_s + left_ms[row[0]] / 1_000) if row[0] in left_ms else row for row in page.rows]
+    return replace(page, rows=rows)
+
+
+async def _whole_page(sources: Sources, source: CaptureSource, request: ReadLog) -> Page:
+    """Read a page, and reassemble a large message that comes in parts."""
     page = first = await sources.ask(source, request, Page)
     data = b""
     while page.is_partial:

@@ -22,7 +22,7 @@ from dep2p.node.queues.broker.receive import ReceivedDelivery, parse_handle
 from dep2p.protocols.queues import admin
 from dep2p.protocols.queues.admin import AdminReply, AdminRequest
 from dep2p.protocols.queues.aging.retention import with_retention
-from dep2p.protocols.queues.attributes import readable_attributes
+from dep2p.protocols.queues.attributes import readable_attributes, shown_attributes
 from dep2p.protocols.queues.chosen_options import given_in_request
 from dep2p.protocols.queues.names import is_ephemeral, message_id, parse_message_id
 from dep2p.protocols.queues.operations import (
@@ -597,7 +597,7 @@ def expanded(queue: str, added: Sequence[int], route: admin.QueueRoute) -> admin
 
 
 def _message(stored: StoredMessage) -> admin.MessageInfo:
-    attributes = readable_attributes(stored.attributes)
+    attributes = shown_attributes(readable_attributes(stored.attributes))
     return admin.MessageInfo(
         id=message_id(stored.partition, stored.seq),
         published_s=stored.published_us / 1e6,
@@ -636,7 +636,7 @@ def _dead_letter(dead: DeadLetter) -> admin.DeadLetterInfo:
 
 def _received(received: ReceivedDelivery) -> admin.ReceivedMessage:
     delivery = received.delivery
-    attributes = readable_attributes(delivery.message.attributes)
+    attributes = shown_attributes(readable_attributes(delivery.message.attributes))
     return admin.ReceivedMessage(
         handle=received.handle,
         id=message_id(delivery.partition, delivery.message.seq),

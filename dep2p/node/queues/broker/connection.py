@@ -9,8 +9,10 @@ from typing import Final, Protocol
 import trio
 
 from dep2p.base.concurrency.contained import run_contained
+from dep2p.base.concurrency.wait_queue import WaitQueue
 from dep2p.base.limits import Limits
 from dep2p.base.shapes import is_map
+from dep2p.base.system.clocks import boot_s
 from dep2p.errors import (
     Dep2pError,
     MessageTooLargeError,
@@ -40,8 +42,10 @@ from dep2p.protocols.queues.wire import exclusive as fenced
 from dep2p.protocols.queues.wire import frames as wire
 from dep2p.protocols.queues.wire.admin import decode_admin, encode_answer, parse_request
 from dep2p.protocols.queues.wire.frames import Delivered, DeliveryResult, QueueCode, Settle, Settled, WireMessage
+from dep2p.protocols.timing.peer_clock import PeerClock
 from dep2p.protocols.wire.cbor import decode_bounded
 from dep2p.protocols.wire.frame import OVERSIZED, Frame, encode_frame, oversized_parts
+from dep2p.protocols.wire.levels import DEADLINES
 from dep2p.types import PeerId
 
 logger: logging.Logger = logging.getLogger("dep2p.queues")
@@ -123,6 +127,8 @@ class ServedQueueLink(Link):
         self._ledger = fairness.ledger
         self._host = host
         self._subscriptions: dict[int, _Subscription] = {}
+        self._clock = PeerClock(None)
+        self._readings = WaitQueue()
         self._leaving = LeavingJobs(stream)
         self._is_draining = False
         self._nursery: trio.Nursery | None = None
@@ -171,7 +177,7 @@ class ServedQueueLink(Link):
     def _take(self, frame: Frame) -> None:
         kind, _flags, req_id, payload = frame
         sender = self._subscriptions.get(req_id)
-        if sender is not None and sender.consumer is not None:
+        if sender is not None and sender.consumer is not None and kind != wire.CLOCK:
             sender.consumer.heard()
         if kind == wire.PUBLISH:
             self._publish(req_id, payload)
@@ -193,6 +199,9 @@ class ServedQueueLink(Link):
             self._subscribe(req_id, payload)
         elif kind == wire.UNSUBSCRIBE:
             self._unsubscribe(req_id, wire.decode_received(payload))
+        elif kind == wire.CLOCK:
+            self._clock.on_reading(wire.decode_clock(payload), boot_s())
+            self._readings.wake_all()
         elif kind == wire.ADMIN:
             self._admin(req_id, payload)
         else:
@@ -341,6 +350,7 @@ class ServedQueueLink(Link):
                     if self._is_draining:
                         consumer.set_ready(0)
                     self._put(wire.encode_subscribed(req_id, self.level))
+                    self._ask_clock(req_id)  # now, so that no later deadline waits for it
                     try:
                         await self._deliver_all(req_id, consumer, subscription.sent)
                     except (QueueConsumerClosedError, NotOwnerError) as error:
@@ -388,6 +398,11 @@ class ServedQueueLink(Link):
     async def _deliver(
         self, req_id: int, leaving: LeavingDeliveries, epoch: int, deliveries: list[MessageDelivery]
     ) -> None:
+        if self.level >= DEADLINES and (times_s := [each.late_at_s for each in deliveries if each.late_at_s]):
+            self._ask_clock(req_id)
+            while not self._clock.suits(min(times_s) - boot_s(), boot_s()):
+                await self._readings.wait()
+                self._ask_clock(req_id)
         now = deadline_s = trio.current_time()
         batch: list[Delivered] = []
         size = timeout_ms = 0
@@ -396,15 +411,18 @@ class ServedQueueLink(Link):
             if each.deadline_s != deadline_s:
                 deadline_s = each.deadline_s
                 timeout_ms = max(0, round((deadline_s - now) * 1000))
-            batch.append(
-                Delivered(each.partition, each.seq, each.attempts, each.published_us, timeout_ms, attributes, body)
-            )
+            head = each.partition, each.seq, each.attempts, each.published_us
+            batch.append(Delivered(*head, timeout_ms, attributes, body, each.late_at_s))
             size += len(body) + len(attributes)
             if size >= _DELIVER_BYTES:
                 await self._send_batch(req_id, leaving, epoch, batch)
                 batch, size = [], 0
         if batch:
             await self._send_batch(req_id, leaving, epoch, batch)
+
+    def _ask_clock(self, req_id: int) -> None:
+        if self.level >= DEADLINES and self._clock.asks(boot_s()):
+            self._put(wire.encode_clock(req_id, None))
 
     def _without_undeliverable(
         self, consumer: LocalConsumer, deliveries: list[MessageDelivery]
@@ -429,9 +447,13 @@ class ServedQueueLink(Link):
             consumer.apply(results)
 
     async def _send_batch(self, req_id: int, leaving: LeavingDeliveries, epoch: int, batch: list[Delivered]) -> None:
-        await self._send(
-            fenced.encode_fenced_deliver(req_id, epoch, batch) if epoch else wire.encode_deliver(req_id, batch)
-        )
+        frames = fenced.encode_fenced_deliver(req_id, epoch, batch) if epoch else wire.encode_deliver(req_id, batch)
+        if any([each.late_at_s for each in batch]) and self.level >= DEADLINES:
+            convert = partial(self._clock.to_peer, now_s=boot_s())
+            frames = (
+                wire.encode_deadlines(req_id, [each.late_at_s and convert(each.late_at_s) for each in batch]) + frames
+            )
+        await self._send(frames)
         leaving.frames.append((self._queued_bytes, batch))
 
     def _send_lease(self, req_id: int, lease: Lease) -> None:

@@ -144,7 +144,6 @@ class QueueEngine:
         self._rights = rights
         self._consumers: dict[str, LocalConsumer] = {}
         self._consumer_number = 0
-        self.shared_deliveries: SharedDeliveries = SharedDeliveries()
         self._load_turns: dict[Queue, trio.StrictFIFOLock] = {}
         self._loading: dict[Queue, trio.Event] = {}
         self._before_load: dict[tuple[str, str], list[tuple[Callable[[], None], OnPublished]]] = {}
@@ -161,6 +160,7 @@ class QueueEngine:
         """The clock of deadlines: trio's, in seconds."""
         self.wall_us: Callable[[], int] = loop.wall_us
         """Unix microseconds, without the short glitches of the machine's clock."""
+        self.shared_deliveries: SharedDeliveries = SharedDeliveries(loop.wall_us)
         self.changed: Callable[[], None] = loop.changed
         """Wake the loop: there may be changes to commit or messages to deliver."""
         self.when_durable: Callable[[Callable[[], None]], None] = loop.when_durable

@@ -2,11 +2,13 @@
 
 import sys
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Final
 
+from dep2p.base.system.clocks import boot_s
 from dep2p.node.queues.types import MessageDelivery
+from dep2p.protocols.queues.attributes import LEFT_KEY, own_deadline_us
 from dep2p.protocols.queues.consumer import HeldRun
 from dep2p.protocols.queues.message import QueuedMessage
 from dep2p.protocols.queues.partition_log import RunSummary
@@ -17,9 +19,10 @@ _SHARED_BYTES: Final = 1_048_576
 class SharedDeliveries:
     """The deliveries of the last whole run that a consumer of an engine took. Other channels mostly take the same."""
 
-    __slots__ = ("_deliveries", "_summary")
+    __slots__ = ("_deliveries", "_summary", "wall_us")
 
-    def __init__(self) -> None:
+    def __init__(self, wall_us: Callable[[], int]) -> None:
+        self.wall_us: Callable[[], int] = wall_us
         self._summary: RunSummary | None = None
         self._deliveries: list[MessageDelivery] = []
 
@@ -27,13 +30,18 @@ class SharedDeliveries:
         """Return the deliveries of all messages of a run; the caller must not change the list."""
         summary = run.summary
         if summary is None or len(run.messages) < len(summary.keys) or summary.size_bytes > _SHARED_BYTES:
-            return _deliveries(run, run.messages.values())
+            return _deliveries(run, run.messages.values(), self.wall_us)
         if summary is not self._summary or run.deadline != self._deliveries[0].deadline_s:
-            self._summary, self._deliveries = summary, _deliveries(run, run.messages.values())
+            self._summary, self._deliveries = summary, _deliveries(run, run.messages.values(), self.wall_us)
         return self._deliveries
 
 
-def _deliveries(run: HeldRun, messages: Iterable[QueuedMessage]) -> list[MessageDelivery]:
+def _late_at_s(message: QueuedMessage, wall_us: Callable[[], int]) -> float | None:
+    at_us = min(filter(None, (message.expires_us, own_deadline_us(message))), default=0)
+    return boot_s() + (at_us - wall_us()) / 1e6 if at_us else None
+
+
+def _deliveries(run: HeldRun, messages: Iterable[QueuedMessage], wall_us: Callable[[], int]) -> list[MessageDelivery]:
     made: list[MessageDelivery] = []
     for each in messages:  # a comprehension costs more for the many runs of one message
         made.append(
@@ -46,6 +54,9 @@ def _deliveries(run: HeldRun, messages: Iterable[QueuedMessage]) -> list[Message
                 each.attributes,
                 each.body,
                 run.epoch,
+                _late_at_s(each, wall_us)
+                if each.expires_us or (each.attributes and LEFT_KEY in each.attributes)
+                else None,
             )
         )
     return made
@@ -70,7 +81,7 @@ class DeliveryInbox:
             run = runs[0]
             if self._rest or len(run.messages) > room:
                 rest = self._rest = self._rest or list(run.messages)
-                taken += _deliveries(run, filter(None, map(run.messages.get, rest[:room])))
+                taken += _deliveries(run, filter(None, map(run.messages.get, rest[:room])), self._shared.wall_us)
                 del rest[:room]
             else:
                 taken += self._shared.of(run)
@@ -81,7 +92,7 @@ class DeliveryInbox:
     def take_one(self) -> MessageDelivery | None:
         """Take out the next message."""
         if len(self._rest) > 1 and (message := self.runs[0].messages.get(self._rest.pop(0))) is not None:
-            return _deliveries(self.runs[0], (message,))[0]
+            return _deliveries(self.runs[0], (message,), self._shared.wall_us)[0]
         return next(iter(self.take(1)), None)
 
     def unread(self) -> list[tuple[int, int]]:

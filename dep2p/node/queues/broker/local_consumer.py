@@ -168,6 +168,8 @@ class LocalConsumer(Consumer):
                     touched.append((*key, max(0, round((self._touch(consumer, result, now) - now) * 1000))))
                 elif kind == _RELEASE:
                     channel.release(consumer, key, has_run=result.reason == BEGUN, has_failed=result.reason == FAILED)
+                elif kind == Settle.LATE:
+                    channel.late(consumer, key)
                 else:
                     channel.reject(consumer, key, result.reason)
             except NotInFlightError:

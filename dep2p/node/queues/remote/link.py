@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 from dep2p.base.limits import Limits
+from dep2p.base.system.clocks import boot_s
 from dep2p.errors import (
     Dep2pError,
     MessageTooLargeError,
@@ -96,6 +97,8 @@ class QueueLink(Link):
         self._received: dict[int, int] = {}
         """The number of messages that each subscription has got."""
         self._next_id = 1
+        self._deadlines = b""
+        """The payload of a DEADLINES frame, until its messages come."""
         self._on_ended = on_ended
         self.connection.job_holders.append(self._is_holding)
 
@@ -172,21 +175,13 @@ class QueueLink(Link):
             return
         wire.require_request(frame)
         if kind == wire.DELIVER:
-            messages = wire.decode_deliver(payload)
-            subscriber = self._subscribers.get(req_id)
-            if subscriber is None:
-                self.counters["deliveries_dropped_late"] += len(messages)
-            else:
-                self._received[req_id] += len(messages)
-                subscriber.deliver(messages)
+            self._deliver(req_id, None, wire.decode_deliver(payload))
         elif kind == fenced.FENCED_DELIVER:
-            epoch, messages = fenced.decode_fenced_deliver(payload)
-            subscriber = self._subscribers.get(req_id)
-            if subscriber is None:
-                self.counters["deliveries_dropped_late"] += len(messages)
-            else:
-                self._received[req_id] += len(messages)
-                subscriber.deliver_fenced(epoch, messages)
+            self._deliver(req_id, *fenced.decode_fenced_deliver(payload))
+        elif kind == wire.DEADLINES:
+            self._deadlines = payload
+        elif kind == wire.CLOCK:
+            self.put(wire.encode_clock(req_id, boot_s()))
         elif kind == fenced.LEASE:
             lease = fenced.decode_lease(payload)
             subscriber = self._subscribers.get(req_id)
@@ -208,6 +203,21 @@ class QueueLink(Link):
         else:
             raise ProtocolError(f"queue frame 0x{kind:02x} was sent to a client, which does not accept it")
 
+    def _deliver(self, req_id: int, epoch: int | None, messages: list[Delivered]) -> None:
+        messages = self._timed(messages)
+        if (subscriber := self._subscribers.get(req_id)) is None:
+            self.counters["deliveries_dropped_late"] += len(messages)
+            return
+        self._received[req_id] += len(messages)
+        if epoch is None:
+            subscriber.deliver(messages)
+        else:
+            subscriber.deliver_fenced(epoch, messages)
+
+    def _timed(self, messages: list[Delivered]) -> list[Delivered]:
+        payload, self._deadlines = self._deadlines, b""
+        return wire.with_deadlines(messages, payload) if payload else messages
+
     def _take_skipped(self, frame: Frame) -> None:
         """Fail only the answer or the message that is too large. Ending the link would cost an attempt for each message
         that its consumers hold."""
@@ -220,6 +230,7 @@ class QueueLink(Link):
             epoch, (whole, large) = 0, wire.decode_skipped_deliver(start)
         else:
             epoch, whole, large = fenced.decode_skipped_fenced_deliver(start)
+        whole = self._timed(whole)
         subscriber = self._subscribers.get(req_id)
         if subscriber is None or self.error is not None:
             self.counters["deliveries_dropped_late"] += len(whole) + 1

@@ -124,9 +124,9 @@ async def test_a_trace_and_a_subscriber_of_another_topic_do_not_end_the_runs(aut
 
 
 async def test_a_message_that_a_repair_stores_just_before_its_author_is_traced_once(autojump_clock, tmp_path):
-    async def store(recorder, messages, real=Recorder.store):
-        assert await recorder.store_repaired([(each, 2**52) for each in messages])
-        return await real(recorder, messages)
+    async def store(recorder, messages, deadlines, real=Recorder.store):
+        assert await recorder.store_repaired([(each, 2**52, None) for each in messages])
+        return await real(recorder, messages, deadlines)
 
     async with site_and_hub(tmp_path) as (site, hub):
         await hub.tracer.start(tmp_path / "trace", TraceSettings())
@@ -144,11 +144,11 @@ async def test_a_subscriber_of_one_of_the_topics_gets_its_messages(autojump_cloc
     async def handle(message):
         got.append(message.body)
 
-    async def store(captures, messages, real=Captures.store):
+    async def store(captures, messages, deadlines, real=Captures.store):
         if not captures._pubsub.logged.programs("s.2"):
             hub.on_message(**options)(handle)
             await hub.handlers_ready()
-        return await real(captures, messages)
+        return await real(captures, messages, deadlines)
 
     async with site_and_hub(tmp_path) as (site, hub):
         with patch.object(Captures, "store", store):

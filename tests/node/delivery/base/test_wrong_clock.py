@@ -58,7 +58,7 @@ def handled_after(story):
             await site.connect(hub.listen_addrs()[0])
             await trio.sleep(60)
             got.append(f"{site.outbox.listing().lost} lost")
-            await site.outbox.replay()
+            await site.outbox.replay(expired=True)
             await trio.sleep(60)
             assert not site.outbox.listing().lost
 
@@ -107,8 +107,10 @@ def test_all_that_one_boot_in_the_future_expires_can_be_replayed_in_order():
 
 async def test_the_start_after_a_kill_does_not_take_the_run_for_downtime(autojump_clock):
     notes = {}
-    ages = MessageAges(notes, notes.__setitem__, lambda _off_s: None)
+    ages = MessageAges(notes, notes.__setitem__, lambda _off_s: None, lambda _slept_s: None)
     await trio.sleep(300)
     ages.note_running()
     await trio.sleep(2)
-    assert MessageAges(notes, notes.__setitem__, lambda _off_s: None).downtime_s == pytest.approx(2, abs=0.1)
+    assert MessageAges(
+        notes, notes.__setitem__, lambda _off_s: None, lambda _slept_s: None
+    ).downtime_s == pytest.approx(2, abs=0.1)

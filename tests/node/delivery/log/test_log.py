@@ -197,8 +197,8 @@ async def test_the_slower_of_two_subscriptions_misses_nothing_and_delays_nobody(
 async def test_failed_messages_beyond_their_list_stay_among_the_losses(fleet):
     async with fleet.running("device", delivery_lost_items_max=2) as device:
         for body in numbers(5):
-            await device.publish_reliably("a", body, [Identity.generate().peer_id], ttl_s=1)
-        await trio.sleep(10)
+            await device.publish_reliably("a", body, [Identity.generate().peer_id], ttl_s=301)
+        await trio.sleep(310)
         assert [each.count for each in device.losses.unacknowledged] == [3]
         assert device.losses.latest is None  # the node stays ready
 
@@ -209,8 +209,8 @@ async def test_a_loss_on_a_full_disk_outlives_a_restart_unless_it_is_acknowledge
         with no_room_for_losses():
             async with fleet.running("device", delivery_lost_items_max=2) as device:
                 for body in numbers(5):
-                    await device.publish_reliably("a", body, [Identity.generate().peer_id], ttl_s=1)
-                await trio.sleep(10)
+                    await device.publish_reliably("a", body, [Identity.generate().peer_id], ttl_s=301)
+                await trio.sleep(310)
                 if is_acknowledged:
                     assert [each.count for each in device.losses.acknowledge()] == [3]
                     await trio.sleep(70)

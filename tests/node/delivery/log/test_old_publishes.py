@@ -51,7 +51,7 @@ def test_they_arrive_in_order_and_a_lost_one_can_be_replayed(tmp_path, monkeypat
         assert is_among_sends == [not is_converted] * 2, "in that lane, a new publish could overtake them"
         async with fleet.hub.subscribe("a") as messages, fleet.running("author") as author:
             assert await read(messages) == [b"2", b"3"]
-            assert await author.outbox.replay() == 1
+            assert await author.outbox.replay(expired=True) == 1
             assert await read(messages) == [b"1"]
             assert author.delivery().outbox() == author.delivery().lost() == []
 

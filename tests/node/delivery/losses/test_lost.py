@@ -131,7 +131,7 @@ async def test_a_reliable_publish_that_was_lost_is_sent_again_with_its_data(auto
         with pytest.raises(DeliveryExpiredError):
             await published.wait()
         async with (await b.join("prices")).subscribe() as reader:
-            assert await a.delivery().replay() == 1
+            assert await a.delivery().replay(expired=True) == 1
             message = await anext(reader)
             assert getattr(message, "body", None) == b"1"
             with trio.move_on_after(0.1):

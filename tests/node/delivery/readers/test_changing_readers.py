@@ -66,7 +66,7 @@ async def test_a_replay_for_a_removed_capture_reaches_the_new_one(fleet):
         await capture(fleet.hub)
         await fleet.hub.governance().remove(old)
         await trio.sleep(5)
-        assert await site.outbox.replay() == 1
+        assert await site.outbox.replay(expired=True) == 1
         assert await history(fleet.hub) == [b"late"]
         assert is_clean(site)
 

@@ -52,7 +52,7 @@ class Raw:
                 data = await self.stream.read()
                 if not data:
                     return None
-                self.frames += self.decoder.feed(data)
+                self.frames += [each for each in self.decoder.feed(data) if each.type != FrameType.CLOCK]
         return self.frames.pop(0)
 
     async def handled(self, count: int) -> list[int]:

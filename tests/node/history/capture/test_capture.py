@@ -350,7 +350,7 @@ async def test_a_hole_in_one_log_is_filled_from_the_other_or_reported(autojump_c
         await (await reliably(device, [b"2"]))[0].wait()
         assert (await second.queues.of().info("readings")).kept == 2
         isolate(network, reader, [first])
-        async with reader.subscribe(topic, durable="x") as messages:
+        async with reader.subscribe(topic, durable="x", include_expired=True) as messages:
             await trio.sleep(15)
             if other_returns:
                 network.heal()

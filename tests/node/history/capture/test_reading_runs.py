@@ -85,7 +85,7 @@ async def test_each_message_of_a_run_needs_its_right_and_a_wanted_topic(autojump
         certify(site, rights, at=[hub, site])
         await trio.sleep(10)
         (running,) = hub.services().captures._running.values()
-        await running.recorder.store(signed[1:])
+        await running.recorder.store(signed[1:], {})
         async with hub.subscribe(PATTERN, since_s=60) as messages:
             assert gaps_marked(await all_of(messages, 5)) == [*numbered(1, 5), "gap"]
 

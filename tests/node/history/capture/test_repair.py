@@ -98,7 +98,7 @@ async def test_an_absent_copy_stops_nobody_and_the_caller_can_ask_for_more(autoj
 async def test_messages_that_are_repaired_late_are_read_in_order_or_after_a_gap(autojump_clock, network):
     async with fleet(3, 2, network=network) as (first, second, device):
         await (await reliably(device, [b"0"]))[0].wait()
-        async with second.subscribe("sensors.>", durable="live") as messages:
+        async with second.subscribe("sensors.>", durable="live", include_expired=True) as messages:
             await cut_off(network, second, [first, device])
             await reliably(device, numbered(1, 3), ttl_s=2)
             await trio.sleep(5)

@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from dep2p import Node, Realm
+from dep2p.calls.topics import ReaderOptions
 from dep2p.client.reconnection.feeds import Feed
 from dep2p.daemon.api.resources.subscriptions import SubscriptionRegistry
 from dep2p.topic_types import CatchUp
@@ -16,7 +17,7 @@ from tests.node.history.capture.resume_setup import STARTS
 
 async def visit(node, start, bookmark=""):
     async with node.services().captures.subscribe(
-        "sensors.>", CatchUp(**start, resume=bookmark), 99, 9_999
+        "sensors.>", CatchUp(**start, resume=bookmark), ReaderOptions(99, 9_999, "pause", None)
     ) as messages:
         return gaps_marked(await all_of(messages, 1)), list(messages.bookmarks.values())
 

@@ -32,7 +32,7 @@ from dep2p.node.history.capture.reading.row_checks import RowChecks
 from dep2p.node.history.capture.reading.runs import CheckedRows, RunDelivery
 from dep2p.node.history.capture.sources import CaptureSource, read_page
 from dep2p.protocols.capture.position import OUT_OF_TURN, Step
-from dep2p.protocols.capture.wire import Opened, Page, ReadLog, Row
+from dep2p.protocols.capture.wire import Opened, Page, ReadLog, Row, timed_like
 from dep2p.topic_types import TopicMessage
 
 _offset_of: Final = itemgetter(0)
@@ -104,7 +104,9 @@ class PageDelivery:
             while overtaken := await ahead.next_before(overtaker):
                 await self._progress.wait_for_room()
                 # Their true offsets would move the cursor past the rows in between.
-                out_of_turn = Page([(OUT_OF_TURN, *row[1:]) for row in overtaken], 0, repaired=[OUT_OF_TURN])
+                out_of_turn = Page(
+                    [timed_like(row, (OUT_OF_TURN, *row[1:])) for row in overtaken], 0, repaired=[OUT_OF_TURN]
+                )
                 if not await self._deliver(source, opened, out_of_turn):
                     return False
                 self._copies.note_filled()

@@ -55,7 +55,7 @@ class RowChecks:
         past it and return None.
         """
         progress, position = self._progress, self._progress.position
-        seq, stored_us = row[:2]
+        seq = row[0]
         if signed is None:
             progress.refuse(Step(log, seq), _FORGED)
             return None
@@ -73,7 +73,7 @@ class RowChecks:
         if not self._is_wanted(signed.topic):
             progress.refuse(Step(log, seq), _FORGED)
             return None
-        return self._opened(step, signed, source.peer, stored_us)
+        return self._opened(step, signed, source.peer, row)
 
     async def check_again(
         self, source: CaptureSource, opened: Opened, rows: Sequence[Row], wanted: set[tuple[bytes, int]]
@@ -87,12 +87,13 @@ class RowChecks:
         found: Places = {}
         for row, signed in authentic(rows, self._context.pubsub.check_signature):
             if signed is not None and (place := (stream_of(signed), int.from_bytes(signed.seqno))) in wanted:
-                if checked := self._opened(Step(opened.log, OUT_OF_TURN, seqno=place[1]), signed, source.peer, row[1]):
+                if checked := self._opened(Step(opened.log, OUT_OF_TURN, seqno=place[1]), signed, source.peer, row):
                     found[place] = checked[1]
         return found
 
-    def _opened(self, step: Step, signed: RpcMessage, peer: PeerId, at_us: int) -> tuple[Step, TopicMessage] | None:
+    def _opened(self, step: Step, signed: RpcMessage, peer: PeerId, row: Row) -> tuple[Step, TopicMessage] | None:
         """Check the author's right and unseal the body; or refuse the message and return None."""
+        at_us = row[1]
         gate, sender, topic, body = self._context.gate, sender_of(signed.author), signed.topic, signed.data
         if not self._context.sources.may_have_published(signed, self._clock.local_us(at_us) / 1e6, peer):
             self._progress.refuse(self._progress.after_counted_gap(Step(step.log, step.seq, place=step.place)), _DENIED)
@@ -103,7 +104,8 @@ class RowChecks:
             except SealedContentError:
                 self._progress.refuse(self._progress.after_counted_gap(step), _SEALED)
                 return None
-        return step, TopicMessage(topic, body, sender, step.seqno, signed.id, peer, signed.headers, at_us / 1e6)
+        times_s = at_us / 1e6, self._progress.subscription.deadline_of(row)
+        return step, TopicMessage(topic, body, sender, step.seqno, signed.id, peer, signed.headers, *times_s)
 
     async def passes_validators(self, message: TopicMessage) -> bool:
         """Return whether the validators that programs have set for the message's topic accept it."""

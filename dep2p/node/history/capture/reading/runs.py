@@ -138,6 +138,8 @@ class RunDelivery:
             offsets.append(row[0])
             seqnos.append(seqno)
             messages.append(TopicMessage(topic, body, sender, seqno, signed.id, peer, headers, row[1] / 1e6))
+            if type(row) is not tuple:
+                messages[-1].late_at_s = self._progress.subscription.deadline_of(row)
         for _ in messages:
             unread.popleft()
         return _Run(messages, offsets, seqnos, size_bytes)

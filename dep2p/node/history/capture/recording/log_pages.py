@@ -21,12 +21,13 @@ from dep2p.node.history.capture.recording.topic_search import TopicSearch
 from dep2p.node.history.capture.recording.waiting_reads import WaitingReads
 from dep2p.node.queues.broker.engine import QueueEngine
 from dep2p.protocols.capture.wire import Page, ReadLog, Row
-from dep2p.protocols.queues.attributes import repaired_us
+from dep2p.protocols.queues.attributes import LEFT_KEY, late_us, repaired_us
 from dep2p.protocols.queues.message import QueuedMessage, is_damaged
 from dep2p.protocols.queues.queue import Queue
 
 _ROW_BYTES: Final = 48
 """What a row adds to its envelope and data, when it is encoded."""
+_DEADLINE_BYTES: Final = 18
 _PAGES_MAX: Final = 16
 """The most pages of the log that one request scans, so that searching a long log takes many short requests."""
 _REMOVAL_LAG_US: Final = 3_000_000
@@ -55,9 +56,14 @@ class LogPages:
 
     async def read(self, request: ReadLog) -> Page:
         """Return the page that a request asks for."""
+        asked_us = self._engine.wall_us()
         if request.only:
-            return await self._listed(request)
-        return await (self._last_values(request) if request.last_until else self._next(request))
+            page = await self._listed(request)
+        else:
+            page = await (self._last_values(request) if request.last_until else self._next(request))
+        if not page.left_ms:
+            return page
+        return replace(page, left_ms={seq: at_ms - asked_us // 1_000 - 1 for seq, at_ms in page.left_ms.items()})
 
     async def _listed(self, request: ReadLog) -> Page:
         seqs = sorted({seq for seq in request.only if seq <= self._log.visible and not self._log.is_gone(seq)})
@@ -137,10 +143,11 @@ class LogPages:
     def _page(self, request: ReadLog, messages: Sequence[QueuedMessage], end: int) -> Page:
         """Return a page with as many of the wanted messages as fit. No others lie before the offset ``end``.
 
-        A message that is larger than a page travels alone, in parts.
+        A message that is larger than a page travels alone, in parts. Until `read`, ``left_ms`` counts from 1970.
         """
         rows: list[Row] = []
         repaired: list[int] = []
+        left_ms: dict[int, int] = {}
         room = page_bytes = self._sources.loader.page_bytes
         is_wanted = None if request.last_until else self._sources.search.test_of(request.topic)
         for message in messages:
@@ -151,17 +158,19 @@ class LogPages:
                 if stored_us < request.since_us:
                     continue
                 repaired.append(message.seq)
+            if LEFT_KEY in message.attributes and (at_us := late_us(message.attributes, message.published_us)):
+                left_ms[message.seq], room = at_us // 1_000, room - _DEADLINE_BYTES
             data = message.body if rows else message.body[request.offset :]
             room -= len(envelope) + len(data) + _ROW_BYTES
             if room < 0:
                 if rows:
-                    return Page(rows, message.seq - 1, repaired=repaired)
+                    return Page(rows, message.seq - 1, repaired=repaired, left_ms=left_ms)
                 size = max(page_bytes // 4, len(data) + room)
                 if size < len(data):
                     part = (message.seq, stored_us or message.published_us, envelope, data[:size])
-                    return Page([part], message.seq - 1, repaired=repaired, is_partial=True)
+                    return Page([part], message.seq - 1, repaired=repaired, is_partial=True, left_ms=left_ms)
             rows.append((message.seq, stored_us or message.published_us, envelope, data))
-        return Page(rows, end, end >= (request.last_until or self._log.visible), repaired=repaired)
+        return Page(rows, end, end >= (request.last_until or self._log.visible), repaired=repaired, left_ms=left_ms)
 
 
 def _as_removed(page: Page) -> Page:

@@ -7,7 +7,7 @@ messages up in an index of all earlier ones. While the outcome of a write is unk
 
 import logging
 from collections import Counter, deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -15,6 +15,7 @@ import trio
 from msgspec import Struct
 
 from dep2p.base.flag import Flag
+from dep2p.base.system.clocks import boot_s
 from dep2p.base.token_bucket import TokenBucket
 from dep2p.errors import (
     Dep2pError,
@@ -25,7 +26,7 @@ from dep2p.errors import (
     StoreFullError,
     StreamClosedError,
 )
-from dep2p.gossipsub.headers import OwnHeader
+from dep2p.gossipsub.headers import OwnHeader, valid_for_s
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.node.history.capture.chain_links import is_brought_to
 from dep2p.node.history.capture.envelope import attributes_of, sender_of
@@ -52,6 +53,7 @@ _STALLED_S: Final = 20.0
 """Once a write takes this long, the queue stops pausing pub/sub until a write succeeds."""
 _LINES_PER_S: Final = 1 / 60
 _RECENT_IDS: Final = 8_192
+_LONGEST_MS: Final = 2**41
 
 
 class _Entry(Struct, gc=False):
@@ -61,6 +63,7 @@ class _Entry(Struct, gc=False):
     attributes: bytes
     stored_us: int
     """For a message fetched by repair: when a copy first stored it, in Unix microseconds. Otherwise 0."""
+    late_at_s: float | None
 
 
 @dataclass(slots=True, eq=False)
@@ -93,7 +96,8 @@ class Recorder:
         self._mark = mark_of(own)
         self._counts = counts
         self._copy = history.copy
-        self._waiting: deque[RpcMessage] = deque()
+        self._waiting: deque[tuple[RpcMessage, float | None]] = deque()
+        """The messages from pub/sub, each with its deadline."""
         self._bytes = 0
         """The size of the messages that are waiting or being written."""
         self._came = Flag(trio.Event)
@@ -136,7 +140,8 @@ class Recorder:
         if self._bytes >= _WAITING_BYTES_MAX:
             self._dropped([message], "the store is too slow")
             return
-        self._waiting.append(message)
+        valid_s = valid_for_s(headers) if headers.own else None
+        self._waiting.append((message, None if valid_s is None else boot_s() + valid_s))
         self._bytes += len(message.data) + _MESSAGE_BYTES
         if self._bytes >= _HOLD_BYTES and not self._is_stalled:
             self._pubsub.hold(self)
@@ -175,10 +180,10 @@ class Recorder:
         entries: list[_Entry] = []
         size = 0
         while self._waiting and size < _BATCH_BYTES and len(entries) < self._queue.options.items_max:
-            message = self._waiting.popleft()
+            message, late_at_s = self._waiting.popleft()
             size += len(message.data) + _MESSAGE_BYTES
             try:
-                entries.append(self._entry(message))
+                entries.append(self._entry(message, late_at_s))
             except MessageTooLargeError as error:
                 self._dropped([message], str(error))
         messages = [each.message for each in entries]
@@ -195,8 +200,8 @@ class Recorder:
 
     # From their authors
 
-    async def store(self, messages: Sequence[RpcMessage]) -> dict[bytes, Dep2pError]:
-        """Commit messages from their author's outbox, in order. Return the errors by message id."""
+    async def store(self, messages: Sequence[RpcMessage], deadlines: Mapping[bytes, float]) -> dict[bytes, Dep2pError]:
+        """Commit messages from their author's outbox, in order. ``deadlines`` and the returned errors are by id."""
         if self._copy.is_building:  # a very old message waits for the index, and must not hold up other authors
             await self._copy.repeats(messages)
         if self._is_closed:
@@ -204,7 +209,7 @@ class Recorder:
         brought = _Brought()
         for message in messages:
             try:
-                brought.entries.append(self._entry(message))
+                brought.entries.append(self._entry(message, deadlines.get(message.id)))
             except MessageTooLargeError as error:
                 brought.errors[message.id] = error
         self._brought.append(brought)
@@ -265,15 +270,15 @@ class Recorder:
 
     # From other copies
 
-    async def store_repaired(self, messages: Sequence[tuple[RpcMessage, int]]) -> int:
-        """Commit messages from another copy, each with the time when it was first stored.
+    async def store_repaired(self, messages: Sequence[tuple[RpcMessage, int, float | None]]) -> int:
+        """Commit messages from another copy, each with the time when it was first stored, and its deadline.
 
         Returns how many of them were not too large. Raises Dep2pError.
         """
         entries: list[_Entry] = []
-        for message, stored_us in messages:
+        for message, stored_us, late_at_s in messages:
             try:
-                entries.append(self._entry(message, stored_us))
+                entries.append(self._entry(message, late_at_s, stored_us))
             except MessageTooLargeError as error:
                 self._dropped([message], str(error))
         for at in range(0, len(entries), most := self._queue.options.items_max):
@@ -294,11 +299,17 @@ class Recorder:
 
     # Writing
 
-    def _entry(self, message: RpcMessage, stored_us: int = 0) -> _Entry:
+    def _entry(self, message: RpcMessage, late_at_s: float | None, stored_us: int = 0) -> _Entry:
         if len(message.data) > self.message_bytes_max:
             raise self._queue.too_large(len(message.data))
         self._pubsub.complete(message)
-        return _Entry(message, attributes_of(message, stored_us), stored_us)
+        left_ms = None if late_at_s is None else _LONGEST_MS  # to check the size: the true time depends on the write
+        return _Entry(message, attributes_of(message, stored_us, left_ms), stored_us, late_at_s)
+
+    def _attributes_now(self, entry: _Entry, late_at_s: float) -> bytes:
+        age_us = self._engine.wall_us() - entry.stored_us if entry.stored_us else 0
+        left_ms = max(-_LONGEST_MS, min((late_at_s - boot_s()) * 1_000 + age_us / 1_000, _LONGEST_MS))
+        return attributes_of(entry.message, entry.stored_us, int(left_ms))
 
     async def _write(self, entries: Sequence[_Entry], *, is_live: bool = False) -> list[_Entry]:
         """Commit the ``entries`` that are not duplicates, and return the committed entries.
@@ -328,7 +339,7 @@ class Recorder:
         batch = [
             NewMessage(
                 each.message.data,
-                each.attributes,
+                each.attributes if each.late_at_s is None else self._attributes_now(each, each.late_at_s),
                 each.message.topic,
                 dedup_id=each.message.id.hex() if has_ids else "",
                 published_us=each.stored_us,

@@ -63,6 +63,7 @@ from dep2p.protocols.capture.wire import (
     PositionNotes,
     ReadLog,
     Row,
+    TimedRow,
 )
 from dep2p.protocols.queues.admin import CopyInfo
 from dep2p.protocols.queues.range_set import Ranges, as_ranges
@@ -688,7 +689,7 @@ class Repair:
 
     async def _store(self, peer: PeerId, other: _Other, rows: list[Row], clock: CopyClock) -> None:
         """Verify a fetched page in small batches, letting other tasks run in between, and then commit it as a whole."""
-        accepted: list[tuple[RpcMessage, int]] = []
+        accepted: list[tuple[RpcMessage, int, float | None]] = []
         for at in range(0, len(rows), _ROWS_PER_STEP):
             step, began_s = rows[at : at + _ROWS_PER_STEP], trio.current_time()
             accepted += await self._accepted(peer, other, step, clock)
@@ -710,21 +711,21 @@ class Repair:
 
     async def _accepted(
         self, peer: PeerId, other: _Other, rows: list[Row], clock: CopyClock
-    ) -> list[tuple[RpcMessage, int]]:
+    ) -> list[tuple[RpcMessage, int, float | None]]:
         """Return the fetched messages that are signed, permitted and neither expired nor removed here, each with the
-        time when it was first stored."""
+        time when it was first stored, and its deadline."""
         context, is_captured = self._context, matcher(self._capture.pattern)
         checked = authentic(rows, context.pubsub.check_signature)
-        signed = [(message, row[1]) for row, message in checked if message is not None and is_captured(message.topic)]
+        signed = [(message, row) for row, message in checked if message is not None and is_captured(message.topic)]
         if not await self._sources.learn_authors([sender_of(message.author) for message, _ in signed]):
             raise PeerNotFoundError("no hub has answered about the authors of the missing messages")
         now_us, age_max_us = context.wall_us(), self._copy.age_max_s * 1e6
         has_removed = self._copy.index.removals.forgotten_us > 0
         latest_us = now_us + SAME_CLOCK_US  # or a wrong time could make a message the last value for good
-        accepted: list[tuple[RpcMessage, int]] = []
+        accepted: list[tuple[RpcMessage, int, float | None]] = []
         context.counts["repairs_refused"] += len(rows) - len(signed)
-        for message, theirs_us in signed:
-            stored_us = min(clock.kept_us(theirs_us), latest_us)
+        for message, row in signed:
+            stored_us = min(clock.kept_us(row[1]), latest_us)
             if other.wanted_since_us is not None and stored_us >= other.wanted_since_us:
                 is_unwanted = 0 < self._copy.ttl_s * 1e6 < now_us - stored_us
             else:
@@ -734,7 +735,7 @@ class Repair:
             if is_unwanted:
                 other.expired.raise_to(key_of(stream_of(message), int.from_bytes(message.seqno)))
             elif self._may_keep(message, stored_us / 1e6, peer):
-                accepted.append((message, stored_us))
+                accepted.append((message, stored_us, row.late_at_s if isinstance(row, TimedRow) else None))
             else:
                 context.counts["repairs_refused"] += 1
         return accepted
