@@ -94,4 +94,4 @@ def test_only_modules_with_a_fallback_link_files_or_change_their_mode():
     calls = re.compile(r"os\.(link|symlink)\(|\.(f?chmod|f?chown|hardlink_to|symlink_to|copy2|copymode|copystat)\(")
     files = [path for folder in ("dep2p", "cli") for path in (ROOT / folder).rglob("*.py")]
     using = {path.name for path in files if calls.search(path.read_text()) and "spark_analytics" not in path.parts}
-    assert using == {"files.py", "permissions.py", "salvage.py", "unfinished.py", "wal.py"}
+    assert using == {"files.py", "permissions.py", "replacing.py", "salvage.py", "tree.py", "unfinished.py", "wal.py"}

@@ -35,6 +35,7 @@ BUILT_AT_RUN_TIME = {
     ],
     "dep2p/daemon/dashboard/gate.py": lambda: [gate._OPERATOR],
     "dep2p/base/files/formats.py": lambda: [],  # a fixed prefix, and up to nine digits
+    "dep2p/calls/files/folders/exclusions.py": lambda: [],  # the user's own patterns, on the paths of the user's folder
     "cli/framework/plain_values.py": lambda: [],  # up to 15 digits
 }
 

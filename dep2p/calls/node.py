@@ -72,7 +72,8 @@ from dep2p.topic_types import (
     check_retain,
 )
 from dep2p.types import Headers, PeerId
-lazy from dep2p.calls.files.receiving import received_files
+lazy from dep2p.calls.files.arrivals import received_files
+lazy from dep2p.calls.files.folders.exclusions import Exclusions
 lazy from dep2p.calls.files.sending import check_source, send_over
 lazy from dep2p.calls.files.transfer import FileTransfer, TransferStream, check_progress, local_path, source_path
 lazy from dep2p.calls.files.turns import line_of
@@ -328,29 +329,31 @@ class BaseNode[ReceiptT, StreamT: TransferStream, SubscriptionT, GatheringT, Top
         realm: RealmChoice = None,
         timeout_s: float = SEND_TIMEOUT_S,
         progress: "Callable[[FileTransfer], object] | None" = None,
+        exclude: str | Sequence[str] = (),
     ) -> "FileTransfer":
         """Send a file or a folder to a member that runs :meth:`receive_files` or ``dep2p stream receive``. Returns when
         the receiver has verified each file's SHA-256 and stored it.
 
-        Of a folder, only the new and changed files travel, and the result has its totals. An entry that cannot travel
-        is skipped: the others arrive, and FileTransferError then lists it in ``skipped``.
+        Only what is new or changed travels, and the result for a folder has its totals. An entry that cannot travel is
+        skipped: the others arrive, and FileTransferError then lists it in ``skipped``. ``exclude`` leaves out the
+        entries that match a pattern, such as ``*.log``, ``.git/`` or ``build/**/*.o``.
 
         ``name`` is the stream's name, if the receiver does not use the default. ``progress`` is a plain function that
-        is called in the event loop, at the start and after every 2 MiB, or whenever a folder's totals change.
+        is called in the event loop, at the start and about every 2 MiB, or whenever a folder's totals change.
 
         An interrupted transfer continues by itself, and a relayed one moves to a direct path when that pays. The
         receiver takes four files at a time; further calls wait while one of them moves.
 
         Raises StreamClosedError if it cannot continue within ``timeout_s`` (60 s at most), and RequestTimeoutError if
         it stalls for ``timeout_s``; calling it again then sends only the rest. Also raises FileTransferError,
-        NoHandlerError (the member is not receiving), ``OSError``, ``ValueError`` (the file's name is hidden or
-        invalid), and as :meth:`stream`.
+        NoHandlerError (the member is not receiving), ``OSError``, ``ValueError`` (the file's name is hidden,
+        invalid or excluded), and as :meth:`stream`.
         """
         check_progress(progress)
         if not timeout_s > 0:
             raise ValueError(f"timeout_s is {timeout_s}: it must be above 0")
         source, stream_name = source_path(path), name or PROTOCOL_NAME
-        check_source(source)
+        check_source(source, exclusions := Exclusions(exclude))
 
         def open_stream(reached: PeerId | None, idle_s: float | None) -> AbstractAsyncContextManager[StreamT]:
             return self.stream(reached or peer, stream_name, realm=realm, idle_timeout_s=idle_s)
@@ -358,7 +361,7 @@ class BaseNode[ReceiptT, StreamT: TransferStream, SubscriptionT, GatheringT, Top
         line = line_of(self, peer, stream_name)
         try:
             return await line.send_in_turn(
-                partial(send_over, open_stream, source, timeout_s, progress, line), timeout_s
+                partial(send_over, open_stream, source, timeout_s, progress, line, exclusions), timeout_s
             )
         except NoHandlerError as error:
             remedy = "call receive_files() or run `dep2p stream receive` there"
@@ -377,19 +380,26 @@ class BaseNode[ReceiptT, StreamT: TransferStream, SubscriptionT, GatheringT, Top
 
         The directory is created if needed. A sender chooses only a plain name in it. A transfer that fails is logged,
         and what arrived is kept for the sender's next attempt. A file that is sent twice is yielded twice. Senders wait
-        while the loop is 1,024 single files behind. ``name`` and ``progress`` are as for :meth:`send_file`.
+        while the loop is 1,024 single files behind, unless the block has never read it. ``name`` and ``progress`` are
+        as for :meth:`send_file`.
 
         Of a folder, each new or changed file is yielded. Its sender does not wait for the loop.
 
         Files that an earlier run with the same directory, ``name`` and ``sender`` has not finished come first.
 
-        Raises ``OSError`` for a directory that cannot be written and on Windows, and the errors of :meth:`accept`.
+        Raises ``OSError`` for a directory that cannot be written and on Windows, PeerNotFoundError for an unknown
+        ``sender``, and the errors of :meth:`accept`.
         """
         check_options("receive_files", options, ReceiveFileOptions)
         check_progress(progress)
         streams = self.accept(name or PROTOCOL_NAME, realm=realm)
-        receiving = received_files(streams, name or PROTOCOL_NAME, local_path(directory), options, progress)
+        find = partial(self._member_named, realm=realm)
+        receiving = received_files(streams, name or PROTOCOL_NAME, local_path(directory), options, progress, find)
         return MustBeEntered(self._hosted(receiving, "receive_files()"), "receive_files()")
+
+    @abstractmethod
+    async def _member_named(self, name: str, realm: RealmChoice) -> str:
+        """Return the peer id for a name in a realm's ledger, or the name without one. Raises PeerNotFoundError."""
 
     def _hosted[T](self, block: AbstractAsyncContextManager[T], what: str) -> AbstractAsyncContextManager[T]:
         """Let another task leave a block that has tasks of its own, if the event loop allows that."""

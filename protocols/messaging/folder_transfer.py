@@ -1,17 +1,19 @@
 """The pages of a folder, which follow its OFFER and ANSWER on one stream (docs/spec/file-transfer.md).
 
-A page has up to three rounds. Each side ends its part of a round with TURN:
+A page has up to four rounds. Each side ends its part of a round with TURN:
 
     round     sender                              receiver
     list      ENTRY …                  ─────────▶
                                        ◀───────── WANT, ASK or REFUSED …   nothing for an entry that it has
     digests   DIGEST …                 ─────────▶                          only after an ASK
                                        ◀───────── WANT or REFUSED …
+    blocks    CUT, BLOCKS …, …         ─────────▶                          only after a WANT with a size of blocks
+                                       ◀───────── GAPS …                   nothing for a file that must travel whole
     data      BEGIN, DATA …, END …     ─────────▶                          only after a WANT
                                        ◀───────── STORED or REFUSED …
 
-The receiver's last TURN confirms the page. No file waits for an answer of its own, so distance costs a page two round
-trips. `PageRounds` is the pure core of both sides: each shows it the records of both directions.
+The receiver's last TURN confirms the page. No file waits for an answer of its own, so distance costs a new page two
+round trips. `PageRounds` is the pure core of both sides: each shows it the records of both directions.
 """
 
 from collections.abc import Iterable, Iterator
@@ -24,6 +26,13 @@ from msgspec import Meta
 
 from dep2p.base.encoding.cbor import Bounds, item_end
 from dep2p.errors import ProtocolError
+from dep2p.protocols.messaging.file_blocks import (
+    BLOCK_BYTES_MAX,
+    BLOCK_BYTES_MIN,
+    BLOCKS_MAX,
+    LIST_BYTES_MAX,
+    AskedGaps,
+)
 from dep2p.protocols.messaging.file_transfer import DATA_ITEM_BYTES_MAX, FILE_BYTES_MAX, SHA256_BYTES, TEXT_BYTES_MAX
 
 PAGE_ENTRIES_MAX: Final = 1_000
@@ -38,6 +47,7 @@ _BOUNDS: Final = Bounds(depth_max=2, entries_max=4_096)
 _Index = Annotated[int, Meta(ge=0, lt=PAGE_ENTRIES_MAX)]
 _Size = Annotated[int, Meta(ge=0, le=FILE_BYTES_MAX)]
 _Time = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
+_List = Annotated[bytes, Meta(max_length=LIST_BYTES_MAX)]
 _Sha256 = Annotated[bytes, Meta(min_length=SHA256_BYTES, max_length=SHA256_BYTES)]
 
 
@@ -46,11 +56,14 @@ class _FolderRecord(msgspec.Struct, array_like=True, frozen=True):
 
 
 class EntryRecord(_FolderRecord, frozen=True, tag=0):
-    """A file, or with a ``size`` of None a directory. ``path`` begins below the folder, and is not yet checked."""
+    """A file, or with a ``size`` of None a directory or a link. ``path`` begins below the folder, and is unchecked."""
 
     path: str
     size: _Size | None
     mtime_ns: _Time
+    is_executable: bool = False
+    link: str | None = None
+    """The target of a link, unchecked too."""
 
 
 class DigestRecord(_FolderRecord, frozen=True, tag=1):
@@ -67,6 +80,8 @@ class BeginRecord(_FolderRecord, frozen=True, tag=2):
     size: _Size
     mtime_ns: _Time
     offset: _Size
+    kept_bytes: _Size = 0
+    """Unless this is 0, the data is that of the receiver's GAPS, and so many bytes lie between them."""
 
 
 class DataRecord(_FolderRecord, frozen=True, tag=3):
@@ -103,6 +118,8 @@ class WantRecord(_FolderRecord, frozen=True, tag=8):
     index: _Index
     offset: _Size = 0
     sha256: _Sha256 | None = None
+    block_bytes: Annotated[int, Meta(ge=BLOCK_BYTES_MIN, le=BLOCK_BYTES_MAX)] | None = None
+    """If it has an earlier version: the size of the blocks that the sender may list."""
 
 
 class AskRecord(_FolderRecord, frozen=True, tag=9):
@@ -132,10 +149,30 @@ class AbortRecord(_FolderRecord, frozen=True, tag=12):
     text: Annotated[str, Meta(max_length=TEXT_BYTES_MAX)]
 
 
-SenderRecord = (
-    EntryRecord | DigestRecord | BeginRecord | DataRecord | EndRecord | FinishRecord | TurnRecord | WorkingRecord
-)
-ReceiverRecord = WantRecord | AskRecord | StoredFileRecord | RefusedRecord | AbortRecord | TurnRecord | WorkingRecord
+class CutRecord(_FolderRecord, frozen=True, tag=13):
+    """The list of a file's blocks follows, from ``offset`` to the size in its ENTRY."""
+
+    index: _Index
+    offset: _Size
+
+
+class BlocksRecord(_FolderRecord, frozen=True, tag=14):
+    """The next piece of that list."""
+
+    listed: _List
+
+
+class GapsRecord(_FolderRecord, frozen=True, tag=15):
+    """The next piece of what the receiver lacks of a listed file. It is empty if nothing is missing."""
+
+    index: _Index
+    listed: _List
+
+
+_EitherRecord = TurnRecord | WorkingRecord
+_FileRecord = DigestRecord | CutRecord | BlocksRecord | BeginRecord | DataRecord | EndRecord
+SenderRecord = EntryRecord | _FileRecord | FinishRecord | _EitherRecord
+ReceiverRecord = WantRecord | AskRecord | GapsRecord | StoredFileRecord | RefusedRecord | AbortRecord | _EitherRecord
 FolderRecord = SenderRecord | ReceiverRecord
 _FROM_SENDER: Final = list[SenderRecord]
 _FROM_RECEIVER: Final = list[ReceiverRecord]
@@ -158,8 +195,10 @@ def packed(records: Iterable[FolderRecord]) -> Iterator[bytes]:
 def weight(record: FolderRecord) -> int:
     """Estimate the bytes of a record."""
     match record:
-        case DataRecord(text) | EntryRecord(text) | RefusedRecord(_, _, text):
+        case DataRecord(text) | BlocksRecord(text) | GapsRecord(_, text) | RefusedRecord(_, _, text):
             return _RECORD_BYTES + len(text)
+        case EntryRecord():
+            return _RECORD_BYTES + len(record.path) + len(record.link or "")
         case _:
             return _RECORD_BYTES
 
@@ -192,6 +231,7 @@ class FolderRound(Enum):
 
     LIST = "the list"
     DIGESTS = "the digests"
+    BLOCKS = "the blocks"
     DATA = "the data"
     FINISHED = "the end"
 
@@ -204,7 +244,13 @@ class PageRounds:
         self.is_senders_turn: bool = True
         self.asked: set[int] = set()
         self.wanted: dict[int, WantRecord] = {}
-        self._listed = self._all_listed = 0
+        self.gaps: dict[int, AskedGaps] = {}
+        """Of the files that need not travel whole."""
+        self._sizes: list[int] = []
+        """Of the entries of the page."""
+        self._all_listed = self._gaps_count = 0
+        self._cut: dict[int, int] = {}
+        """The offset at which the list of each file's blocks begins."""
         self._begun: set[int] = set()
         self._left_bytes: int | None = None
         """What is missing of the file that has begun; None between files."""
@@ -217,13 +263,17 @@ class PageRounds:
             case DataRecord(data), _ if self._left_bytes is not None and len(data) <= self._left_bytes:
                 self._left_bytes -= len(data)
             case EntryRecord(), FolderRound.LIST if self._listed < PAGE_ENTRIES_MAX:
-                self._listed += 1
+                self._sizes.append(record.size or 0)
                 self._all_listed += 1
                 if self._all_listed > FOLDER_ENTRIES_MAX:
                     raise ProtocolError(f"file transfer: a folder has at most {FOLDER_ENTRIES_MAX:,} entries")
-            case BeginRecord(index, size, _, offset), FolderRound.DATA if self._may_begin(index, size, offset):
-                self._begun.add(index)
-                self._left_bytes = size - offset
+            case CutRecord(), FolderRound.BLOCKS if self._may_cut(record):
+                self._cut[record.index] = record.offset
+            case BlocksRecord(), FolderRound.BLOCKS if self._cut:
+                pass
+            case BeginRecord(), FolderRound.DATA if self._may_begin(record):
+                self._begun.add(record.index)
+                self._left_bytes = record.size - record.offset - record.kept_bytes
             case EndRecord(sha256), _ if self._left_bytes == 0 or (self._left_bytes and sha256 is None):
                 self._left_bytes = None
             case DigestRecord(index), FolderRound.DIGESTS if index in self.asked:
@@ -237,10 +287,33 @@ class PageRounds:
             case _:
                 raise self._unexpected(record)
 
-    def _may_begin(self, index: int, size: int, offset: int) -> bool:
-        want = self.wanted.get(index)
-        is_due = self._left_bytes is None and index not in self._begun
-        return is_due and want is not None and offset in (0, want.offset) and offset <= size
+    @property
+    def _listed(self) -> int:
+        return len(self._sizes)
+
+    def _may_cut(self, cut: CutRecord) -> bool:
+        want = self.wanted.get(cut.index)
+        if want is None or want.block_bytes is None or cut.index in self._cut:
+            return False
+        return cut.offset in (0, want.offset) and cut.offset < self._sizes[cut.index]
+
+    def _may_begin(self, begin: BeginRecord) -> bool:
+        index, want = begin.index, self.wanted.get(begin.index)
+        if want is None or self._left_bytes is not None or index in self._begun:
+            return False
+        if not begin.kept_bytes:
+            return begin.offset in (0, want.offset) and begin.offset <= begin.size
+        gaps = self.gaps.get(index)
+        agreed = None if gaps is None else (self._sizes[index], self._cut[index], gaps.kept_bytes)
+        return agreed == (begin.size, begin.offset, begin.kept_bytes)
+
+    def _add_gaps(self, index: int, listed: bytes) -> None:
+        gaps = self.gaps.setdefault(index, AskedGaps(self._cut[index], self._sizes[index]))
+        self._gaps_count -= len(gaps.gaps)
+        gaps.add(listed)
+        self._gaps_count += len(gaps.gaps)
+        if self._gaps_count > BLOCKS_MAX:
+            raise ProtocolError(f"file transfer: a page has at most {BLOCKS_MAX:,} gaps")
 
     def from_receiver(self, record: ReceiverRecord) -> None:
         """Take the next record of the receiver."""
@@ -252,6 +325,8 @@ class PageRounds:
                 self.wanted[index] = record
             case AskRecord(index), FolderRound.LIST if is_answering and index < self._listed:
                 self.asked.add(index)
+            case GapsRecord(index, listed), FolderRound.BLOCKS if index in self._cut:
+                self._add_gaps(index, listed)
             case RefusedRecord(index), _ if index < self._listed:
                 pass
             case TurnRecord(), _ if is_answering and self.round is not FolderRound.FINISHED:
@@ -270,9 +345,12 @@ class PageRounds:
     def _next_round(self) -> None:
         self.is_senders_turn = True
         if self.is_last_round:
-            self.round, self._listed, self.asked, self.wanted, self._begun = FolderRound.LIST, 0, set(), {}, set()
+            self.round, self._sizes, self.asked, self.wanted, self._begun = FolderRound.LIST, [], set(), {}, set()
+            self.gaps, self._cut, self._gaps_count = {}, {}, 0
         elif self.round is FolderRound.LIST and self.asked:
             self.round = FolderRound.DIGESTS
+        elif self.round is not FolderRound.BLOCKS and any(each.block_bytes for each in self.wanted.values()):
+            self.round = FolderRound.BLOCKS
         else:
             self.round = FolderRound.DATA
 

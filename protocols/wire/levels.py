@@ -24,3 +24,7 @@ BARE_SUBSCRIBED: Final = 17
 """A consumer sends counts and the values of jobs without a marker byte in SUBSCRIBED."""
 DEADLINES: Final = 17
 """Links carry readings of a clock and the deadlines of messages: the frames CLOCK and DEADLINES."""
+FILE_BLOCKS: Final = 17
+"""The sender of a file lists its blocks on request, and offers its checksum after the verdict ``exists``."""
+FOLDER_LINKS: Final = 17
+"""The receiver of a folder takes an ENTRY that is a link."""

@@ -2,28 +2,30 @@
 
 import os
 import sqlite3
+import tempfile
 from contextlib import closing
+from pathlib import Path
 from types import SimpleNamespace
 from urllib.parse import unquote
 
 import pytest
+import trio
 import zstandard
 
 from dep2p import Identity, Realm
 from dep2p.base.files.formats import BLOCKED
 from dep2p.base.files.private_file import replace_private_file
 from dep2p.base.seams import time
-from dep2p.calls.files.partial_file import PartialFile
 from dep2p.daemon.backup.unfinished import new_file
 from dep2p.node.realm.ledger.file import append_joins
 from dep2p.node.tracing.file_writer import _Growing
-from dep2p.protocols.messaging.file_transfer import FileOffer
 from dep2p.protocols.queues.records import MessageRow, StoreBatch
 from dep2p.storage.sqlite import backup
 from dep2p.storage.sqlite.connection import connect
 from dep2p.storage.sqlite.store import SYNC_INTERVAL_S, SqliteStore
 from dep2p.storage.sqlite.versions import keep_copy
 from dep2p.storage.sqlite.wal import spare_of
+from dep2p.testing import open_nodes
 from dep2p.traces.files import FileName, GrowingFile
 from dep2p.traces.places import DirectoryPlace
 from dep2p.traces.salvage import salvage
@@ -36,9 +38,13 @@ __all__ = ["sound"]
 
 
 def receive_file(path):
-    with closing(PartialFile.open(path.parent, "ann", FileOffer(path.name, 4, 0), force=False)) as file:
-        file.write([b"data"])
-        file.finish(force=False)
+    async def main():
+        async with open_nodes(2) as (ann, bob), bob.receive_files(path.parent, free_bytes_min=0):
+            await ann.send_file(bob.peer_id, Path(elsewhere, path.name))
+
+    with tempfile.TemporaryDirectory() as elsewhere:
+        Path(elsewhere, path.name).write_bytes(b"data")
+        trio.run(main)
 
 
 def write_archive(path):

@@ -134,6 +134,7 @@ def result_fields(done: "FileTransfer") -> dict[str, object]:
         "size_bytes": done.size_bytes,
         "sha256": done.sha256,
         "started_at_bytes": done.started_at_bytes,
+        "reused_bytes": done.reused_bytes,
         "seconds": round(done.seconds, 3),
         "bytes_per_s": round(_bytes_per_s(done)),
     }
@@ -153,8 +154,9 @@ def result_line(done: "FileTransfer", label: str, origin: str = "") -> str:
     if origin and not done.seconds:
         return f"{head}, already present{origin}"
     resumed = f", resumed at {byte_count(done.started_at_bytes)}" if done.started_at_bytes else ""
-    return f"{head} in {duration(done.seconds)}, {byte_count(_bytes_per_s(done))}/s{origin}{resumed}"
+    reused = f", {byte_count(done.reused_bytes)} unchanged" if done.reused_bytes else ""
+    return f"{head} in {duration(done.seconds)}, {byte_count(_bytes_per_s(done))}/s{origin}{resumed}{reused}"
 
 
 def _bytes_per_s(done: "FileTransfer") -> float:
-    return (done.size_bytes - done.started_at_bytes) / max(done.seconds, 1e-6)
+    return (done.size_bytes - done.started_at_bytes - done.reused_bytes) / max(done.seconds, 1e-6)

@@ -1,5 +1,6 @@
 """One attempt to send a file, over one stream."""
 
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final, Protocol
@@ -10,11 +11,12 @@ from anyio.to_thread import run_sync
 from dep2p.base.concurrency.exception_groups import first_error
 from dep2p.base.seams import time
 from dep2p.calls.files.partial_file import SourceFile
+from dep2p.calls.files.steps import next_step
 from dep2p.calls.files.transfer import END_S, HASH_BYTES_PER_S_MIN, FileTransfer, OnProgress, TransferStream
 from dep2p.calls.files.turns import FileLine
 from dep2p.calls.files.watching import LOOK_S, AnnounceMove, StreamMotion, flow_of, stall_limit_s, watch_path
 from dep2p.errors import Dep2pError, FileTransferError, ProtocolError, RequestTimeoutError, StreamClosedError
-from dep2p.protocols.messaging.file_transfer import FileOfferAnswer, FileReady, FileSender, FileVerdict
+from dep2p.protocols.messaging.file_transfer import FileOfferAnswer, FileReady, FileSender, FileVerdict, FileWorking
 
 _IN_FLIGHT_BYTES: Final = 2_097_152
 """The most bytes that the daemon and the transport hold when the last one was given to them."""
@@ -114,6 +116,9 @@ class SendAttempt:
         self._announce_move = announce_move
         self._hash_s = core.offer.size / HASH_BYTES_PER_S_MIN
         self._is_handed_over = False
+        self._block_bytes = self._reused_bytes = 0
+        self._motion = StreamMotion(stream, timeout_s, course.line.note_progress)
+        self._has_gaps = anyio.Event()
         self._ready = anyio.Event()
 
     async def run(self) -> FileTransfer | FileVerdict:
@@ -125,7 +130,8 @@ class SendAttempt:
         if isinstance(answer, FileVerdict):
             return answer
         start = await self._seek_start(answer)
-        await stream.send(self._core.start_item(start))
+        self._block_bytes = answer.block_bytes if start < offer.size else 0
+        await stream.send(self._core.start_item(start, lists_blocks=bool(self._block_bytes)))
         begun = FileTransfer(self._source.path, stream.peer, offer.size, start, start)
         course.begin(begun)
         verdict = await self._send_data(begun, may_move=answer.knows_id)
@@ -140,13 +146,14 @@ class SendAttempt:
                 f"{offer.name}: the receiver confirmed a checksum that differs from the one sent", "checksum"
             )
         seconds = time.monotonic() - course.started_s
-        return replace(course.shown or begun, done_bytes=offer.size, seconds=seconds, sha256=digest.hex())
+        done = replace(course.shown or begun, done_bytes=offer.size, seconds=seconds, sha256=digest.hex())
+        return replace(done, reused_bytes=self._reused_bytes)
 
     async def _answer(self) -> FileOfferAnswer | FileVerdict:
         with anyio.move_on_after(self._timeout_s + self._hash_s):
             async for item in self._stream:
                 event = self._core.on_item(item)
-                assert not isinstance(event, FileReady)  # the core accepts it only after the data
+                assert not isinstance(event, FileReady | FileWorking)  # the core accepts these only after START
                 return event
             raise StreamClosedError("the receiver closed the stream before it answered")
         raise RequestTimeoutError(f"no data was transferred for {self._timeout_s:g} s")
@@ -185,15 +192,7 @@ class SendAttempt:
 
     async def _send_all(self, begun: FileTransfer) -> None:
         stream = self._stream
-        left: int = begun.size_bytes - begun.done_bytes
-        if not left:
-            await run_sync(self._source.check_unchanged)
-        while left:
-            batch: list[bytes] = await run_sync(self._read_batch, left)
-            for data in batch:
-                await stream.send(self._core.data_item(data))
-            left -= sum(map(len, batch))
-            self._course.report(replace(begun, done_bytes=begun.size_bytes - left))
+        await (self._send_gaps(begun) if self._block_bytes else self._send_rest(begun))
         awaits_ready = self._core.awaits_ready
         self._is_handed_over = True
         if awaits_ready:
@@ -201,6 +200,41 @@ class SendAttempt:
         self._course.may_be_stored = True
         await stream.send(self._core.end_item(self._source.digest()))
         await stream.send_eof()
+
+    async def _send_rest(self, begun: FileTransfer) -> None:
+        left: int = begun.size_bytes - begun.done_bytes
+        if not left:
+            await run_sync(self._source.check_unchanged)
+        while left:
+            batch: list[bytes] = await run_sync(self._read_batch, left)
+            for data in batch:
+                await self._stream.send(self._core.data_item(data))
+            left -= sum(map(len, batch))
+            self._course.report(replace(begun, done_bytes=begun.size_bytes - left))
+
+    async def _send_gaps(self, begun: FileTransfer) -> None:
+        """List the blocks, and send what the receiver lacks of them."""
+        core, asked = self._core, self._core.asked
+        assert asked is not None
+        await self._send_steps(self._source.list_blocks(self._block_bytes), core.blocks_item, lambda _: None)
+        await self._has_gaps.wait()
+        self._reused_bytes = asked.kept_bytes
+        done_bytes = begun.done_bytes + asked.kept_bytes
+
+        def report(sent_bytes: int) -> None:
+            self._course.report(replace(begun, done_bytes=done_bytes + sent_bytes))
+
+        await self._send_steps(self._source.read_gaps(asked.gaps), core.data_item, report)
+
+    async def _send_steps(
+        self, work: Iterator[bytes | None], item_of: Callable[[bytes], bytes], report: Callable[[int], None]
+    ) -> None:
+        sent_bytes, is_done = 0, False
+        while not is_done:
+            pieces, is_done = await next_step(work, len)
+            for piece in pieces:
+                await self._stream.send(item_of(piece))
+            report(sent_bytes := sent_bytes + sum(map(len, pieces)))
 
     def _read_batch(self, left: int) -> list[bytes]:
         batch = self._source.read_batch(left)
@@ -213,17 +247,21 @@ class SendAttempt:
             event = self._core.on_item(item)
             if isinstance(event, FileVerdict):
                 return event
-            if not isinstance(event, FileReady):
+            if isinstance(event, FileOfferAnswer):
                 raise ProtocolError("file transfer: unexpected second answer")
-            self._ready.set()
+            self._motion.note_move()
+            if isinstance(event, FileReady):
+                self._ready.set()
+            elif not self._core.awaits_gaps:
+                self._has_gaps.set()
         raise StreamClosedError("the receiver closed the stream")
 
     async def _watch_progress(self) -> None:
         """Tell the files that wait when this one moves. Raise RequestTimeoutError when it does not."""
         confirm_s = self._timeout_s + self._hash_s + _IN_FLIGHT_BYTES / _FLIGHT_BYTES_PER_S_MIN
-        motion = StreamMotion(self._stream, self._timeout_s, self._course.line.note_progress)
+        self._motion.note_move()
         while True:
-            still_s = await motion.look()
+            still_s = await self._motion.look()
             if self._is_handed_over:
                 if still_s >= confirm_s:
                     raise RequestTimeoutError("the receiver did not confirm")
@@ -236,8 +274,9 @@ class SendAttempt:
             await anyio.sleep(LOOK_S)
             flow = await flow_of(self._stream)
             sent_bytes = None if flow is None else flow.sent_bytes
-            watcher.moved(None if sent_bytes is None else min(begun.size_bytes, begun.done_bytes + sent_bytes))
+            held_bytes = begun.done_bytes + self._reused_bytes
+            watcher.moved(None if sent_bytes is None else min(begun.size_bytes, held_bytes + sent_bytes))
 
     def _left_and_held(self, begun: FileTransfer) -> tuple[int, int]:
-        done_bytes = begun.done_bytes + self._stream.sent_bytes
+        done_bytes = begun.done_bytes + self._reused_bytes + self._stream.sent_bytes
         return begun.size_bytes - done_bytes, done_bytes

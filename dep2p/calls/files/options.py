@@ -7,9 +7,12 @@ class ReceiveFileOptions(TypedDict, total=False):
     """Which files a receiver accepts, as keyword arguments."""
 
     sender: str | None
-    """The whole peer id of the only member that may send; by default every member may."""
+    """The name or the whole peer id of the only member that may send; by default every member may."""
     overwrite: bool
-    """Whether a file replaces a different one of the same name. By default it is refused."""
+    """Whether a file replaces a different one of the same name. By default it is refused. Another member's file is
+    never replaced before the loop has finished it."""
+    by_sender: bool
+    """Whether each member's files go into a directory of their own, which has its peer id as its name."""
     file_bytes_max: int
     """Larger files are refused; 64 GiB by default."""
     free_bytes_min: int

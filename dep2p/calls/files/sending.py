@@ -2,7 +2,7 @@
 
 import math
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, closing, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -15,9 +15,10 @@ from dep2p.base.files.presence import is_dir
 from dep2p.base.seams import entropy
 from dep2p.calls.files.attempt import MaybeStoredError, SendAttempt, TransferCourse, WireWatcher
 from dep2p.calls.files.folders.attempt import FolderAttempt, patience_s
+from dep2p.calls.files.folders.exclusions import Exclusions
 from dep2p.calls.files.folders.pages import FolderPages
-from dep2p.calls.files.folders.steps import next_step
 from dep2p.calls.files.partial_file import SourceFile
+from dep2p.calls.files.steps import next_step
 from dep2p.calls.files.transfer import END_S, HASH_BYTES_PER_S_MIN, FileTransfer, OnProgress, TransferStream
 from dep2p.calls.files.turns import FileLine
 from dep2p.calls.files.watching import AnnounceMove
@@ -46,7 +47,6 @@ from dep2p.protocols.messaging.file_transfer import (
     FileVerdictCode,
     move_item,
 )
-from dep2p.protocols.messaging.folder_transfer import SenderRecord
 from dep2p.protocols.timing.backoff import Backoff
 from dep2p.types import PeerId
 
@@ -78,13 +78,15 @@ def sent_name(path: Path) -> str:
     return Path(os.path.abspath(path)).name
 
 
-def check_source(path: Path) -> None:
+def check_source(path: Path, exclusions: Exclusions) -> None:
     """Raise what `send_over` would raise for the path itself, so that the call does not wait for its turn first."""
     (os.scandir(path) if is_dir(path) else SourceFile(path)).close()
     try:
         check_file_name(sent_name(path))
     except ValueError as error:
         raise ValueError(f"cannot send {sent_name(path)!r}: {error}; rename or copy it first") from None
+    if not is_dir(path) and exclusions.has("", path.name, is_directory=False):
+        raise ValueError(f"cannot send {path.name!r}: exclude leaves it out")
 
 
 async def send_over(
@@ -93,12 +95,15 @@ async def send_over(
     timeout_s: float,
     progress: OnProgress | None,
     line: FileLine,
+    exclusions: Exclusions,
     watcher: WireWatcher | None = None,
 ) -> FileTransfer:
     """See `Client.send_file`."""
     course = TransferCourse(line, progress, watcher)
-    send = _send_folder if is_dir(path) else _send_file
-    outcome = await send(open_stream, path, timeout_s, course)
+    if is_dir(path):
+        outcome = await _send_folder(open_stream, FolderPages(path, exclusions), timeout_s, course)
+    else:
+        outcome = await _send_file(open_stream, path, timeout_s, course)
     if isinstance(outcome, FileVerdict):
         cause = printable(outcome.text) or outcome.code.value
         text = f"the receiver did not accept {sent_name(path)}: {cause}"
@@ -122,10 +127,10 @@ async def _send_file(
 
 
 async def _send_folder(
-    open_stream: OpenStream, path: Path, timeout_s: float, course: TransferCourse
+    open_stream: OpenStream, pages: FolderPages, timeout_s: float, course: TransferCourse
 ) -> FileTransfer | FileVerdict:
-    with closing(FolderPages(path)) as pages:
-        measuring: Iterator[SenderRecord | None] = pages.measure()
+    with closing(pages):
+        measuring = pages.measure()
         while not (await next_step(measuring))[1]:
             course.line.note_progress()
         outcome = await _Sending(open_stream, _FolderCargo(pages, timeout_s, course), timeout_s, course).run()
@@ -154,7 +159,8 @@ class _Cargo(Protocol):
 class _FileCargo:
     def __init__(self, source: SourceFile, timeout_s: float, course: TransferCourse) -> None:
         self._source, self._timeout_s, self._course = source, timeout_s, course
-        self.offer = FileOffer(check_file_name(source.path.name), source.size, source.mtime_ns)
+        name = check_file_name(source.path.name)
+        self.offer = FileOffer(name, source.size, source.mtime_ns, is_executable=source.is_executable)
         # The nodes' own default would cut short a longer timeout, or the time in which both sides hash their part.
         hash_s = source.size / HASH_BYTES_PER_S_MIN
         is_usual = timeout_s <= SEND_TIMEOUT_S and hash_s <= _QUICK_HASH_S

@@ -54,6 +54,9 @@ class FileTransfer:
     """In a result: the verified checksum, in hex. A folder has none."""
     folder: FolderTotals | None = None
     """Of a folder, whose bytes are those of all its files; None for a file."""
+    reused_bytes: int = 0
+    """In the result for a single file: the bytes after ``started_at_bytes`` that did not travel, because the receiver's
+    earlier version had them."""
 
 
 OnProgress = Callable[[FileTransfer], object]

@@ -8,6 +8,7 @@ import hashlib
 import logging
 import os
 import re
+from collections.abc import Iterable
 from contextlib import ExitStack, suppress
 from enum import Enum
 from pathlib import Path
@@ -16,9 +17,9 @@ from typing import Final, Self
 import msgspec
 
 from dep2p.base.seams import entropy, time
-from dep2p.base.system.files import NO_FOLLOW, NO_WAIT, write_at
-from dep2p.base.system.locks import lock_file, unlock_file
-from dep2p.calls.files.parts import is_at, is_own_part
+from dep2p.base.system.files import NO_FOLLOW, NO_WAIT, read_at, write_at
+from dep2p.base.system.locks import unlock_file
+from dep2p.calls.files.parts import has_second_name, is_at, is_own_part, lock_if_possible
 from dep2p.calls.files.transfer import FileTransfer
 from dep2p.errors.outside_text import one_line
 from dep2p.types import PeerId
@@ -30,7 +31,7 @@ class LineState(bytes, Enum):
     """How far a listed file has come."""
 
     PENDING = b"P"
-    """It is about to get its name. Only the files of folders are listed that early."""
+    """It is about to get its name."""
     UNREAD = b"U"
     TAKEN = b"T"
     """The program's loop has got it, and has not asked for the next one."""
@@ -38,11 +39,13 @@ class LineState(bytes, Enum):
     """The loop is done with it, or it was never stored."""
 
 
-_FIRST_LINE_V1: Final = b"dep2p-unread-v1\n"
-_STATES_V1: Final = {b"+": LineState.UNREAD, b" ": LineState.TAKEN, b"-": LineState.FINISHED}
+_MARK: Final = b"dep2p-unread-"
+"""How the first line of every list begins."""
+_SUFFIXES: Final = (".entries", ".unread")
+_UNFINISHED: Final = re.compile(rb'(?m)^[PUT+ ]\{"name":("(?:[^"\\]|\\.)*"),"mtime_ns":-?\d+,"peer":"([^"]*)"')
 
 
-class ListedFile(msgspec.Struct):
+class ListedFile(msgspec.Struct, omit_defaults=True):
     """What a line says of a file. ``name`` is its path in the inbox."""
 
     name: str
@@ -52,11 +55,13 @@ class ListedFile(msgspec.Struct):
     started_at_bytes: int
     seconds: float
     sha256: str
+    reused_bytes: int = 0
 
     @classmethod
     def of(cls, name: str, mtime_ns: int, file: FileTransfer) -> Self:
         """Describe a stored file."""
-        return cls(name, mtime_ns, file.peer, file.size_bytes, file.started_at_bytes, file.seconds, file.sha256)
+        result = file.started_at_bytes, file.seconds, file.sha256, file.reused_bytes
+        return cls(name, mtime_ns, file.peer, file.size_bytes, *result)
 
     def encoded(self) -> bytes:
         """Return the line, without its state."""
@@ -64,8 +69,8 @@ class ListedFile(msgspec.Struct):
 
     def transfer(self, path: Path) -> FileTransfer:
         """Return what the loop gets."""
-        size_bytes = self.size_bytes
-        return FileTransfer(path, self.peer, size_bytes, size_bytes, self.started_at_bytes, self.seconds, self.sha256)
+        sizes = self.size_bytes, self.size_bytes, self.started_at_bytes
+        return FileTransfer(path, self.peer, *sizes, self.seconds, self.sha256, reused_bytes=self.reused_bytes)
 
 
 def parse_line(line: bytes) -> tuple[LineState, ListedFile]:
@@ -89,20 +94,24 @@ def write_all_at(descriptor: int, data: bytes, offset: int) -> None:
         written += write_at(descriptor, data[written:], offset + written)
 
 
-def migrated(descriptor: int, content: bytes, first_line: bytes) -> bytes:
-    """Convert a locked list of version 1 in place, and return its new content. Any other list stays as it is.
+def find_lists(directory: Path) -> list[Path]:
+    """Return the lists of all receivers in a directory, oldest first. It may take long."""
+    return sorted(each for each in directory.glob(".dep2p-*") if each.suffix in _SUFFIXES)
 
-    No line moves. ``first_line`` is written last, so the next run completes a conversion that was cut short.
+
+def unread_of_others(directory: Path, peer: str, names: Iterable[str]) -> set[str]:
+    """Return those of some paths in an inbox that another member has sent, and that a loop has yet to finish.
+
+    It reads all lists, since only a few of their lines are in memory. Raises ``OSError``.
     """
-    if not content.startswith(_FIRST_LINE_V1):
-        return content
-    assert len(first_line) == len(_FIRST_LINE_V1)
-    lines = re.sub(rb"(?m)^[-+ ]", lambda found: _STATES_V1[found[0]], content.removeprefix(_FIRST_LINE_V1))
-    with suppress(OSError):  # a full disk must not keep the files from the loop
-        write_all_at(descriptor, lines, len(first_line))
-        os.fsync(descriptor)
-        write_all_at(descriptor, first_line, 0)
-    return first_line + lines
+    wanted = {msgspec.json.encode(name): name for name in names}
+    found: set[str] = set()
+    for path in find_lists(directory):
+        # A list may be finished meanwhile, or belong to another user's receiver.
+        with suppress(FileNotFoundError, PermissionError), open(os.open(path, os.O_RDONLY | NO_WAIT), "rb") as file:
+            lines = _UNFINISHED.finditer(file.read(os.fstat(file.fileno()).st_size) or b"")
+            found.update(wanted[each[1]] for each in lines if each[1] in wanted and each[2] != peer.encode())
+    return found
 
 
 def key_digest(key: str) -> str:
@@ -118,7 +127,7 @@ def create_list(directory: Path, suffix: str) -> tuple[Path, int]:
             descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
             stack.callback(os.close, descriptor)
             with suppress(BlockingIOError):  # a starting receiver has found the list empty, and deletes it
-                lock_file(descriptor, wait=False)
+                lock_if_possible(descriptor, wait=False)
                 if is_at(descriptor, path):
                     stack.pop_all()
                     return path, descriptor
@@ -131,10 +140,12 @@ def take_list(path: Path, stack: ExitStack) -> int | None:
     """
     descriptor = os.open(path, os.O_RDWR | NO_FOLLOW | NO_WAIT)
     stack.callback(os.close, descriptor)
-    lock_file(descriptor, wait=False)
+    lock_if_possible(descriptor, wait=False)
     if not is_at(descriptor, path):
         return None
-    if not is_own_part(descriptor, path.parent):
+    # A snapshot of the inbox shares the list. Any other file that was linked here must not be written to.
+    is_foreign = has_second_name(descriptor) and read_at(descriptor, len(_MARK), 0) != _MARK
+    if is_foreign or not is_own_part(descriptor, path.parent):
         raise OSError("this user has not written it; run the receiver as its owner, or delete it")
     return descriptor
 

@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from dep2p import FileTransfer
+from dep2p.base.system.locks import lock_file
 from dep2p.calls.files import backlog, unread_lists
 from dep2p.calls.files.backlog import FileBacklog
 from dep2p.calls.files.parts import is_own_part
@@ -70,7 +71,8 @@ async def test_a_moved_or_changed_file_is_left_out_and_one_sent_again_is_not(ope
 
 async def test_a_receiver_gets_the_files_of_an_overlapping_one_only_when_that_ends(opened, autojump_clock):
     async with opened() as world:
-        earlier = listed(world.folder / "scans")
+        earlier = listed(world.folder / "scans").open()
+        lock_file(earlier.fileno(), wait=False)
         async with receiving(world) as files:
             assert await yielded(files) == []
             earlier.close()
@@ -114,21 +116,31 @@ async def test_a_receiver_that_stops_during_a_file_does_not_warn_of_its_stream(o
     assert not world.arrived and "was closed during" not in caplog.text
 
 
-def listed(folder):
+def listed(folder, version=2, states="UUUU"):
+    """Write a list of single files as 0.12.0 to 0.16.0 did. In version 1, + is unread, - finished and a space taken."""
     folder.mkdir(exist_ok=True)
-    waiting = FileBacklog(folder, "scans ")
-    for name in NAMES:
+    lines = [f"dep2p-unread-v{version}"]
+    for state, name in zip(states, NAMES, strict=True):
         (folder / name).touch()
-        waiting.add(FileTransfer(folder / name, "peer", 0, 0, 0))
-    return waiting
+        os.utime(folder / name, ns=(7, 7))
+        fields = '"mtime_ns":7,"peer":"peer","size_bytes":0,"started_at_bytes":0,"seconds":0.5,"sha256":""'
+        lines.append(f'{state}{{"name":"{name}",{fields}}}')
+    path = folder / f".dep2p-0-{unread_lists.key_digest('scans ')}.unread"
+    path.write_text("\n".join(lines) + "\n")
+    return path
 
 
-def inherited(folder):
-    heir = FileBacklog(folder, "scans ")
-    taken = [each for each in heir.inherit(heir.find_lists()) if heir.take(each)]
-    for each in taken:
-        heir.finish(each)
-    return [each.file.path.name for each in taken]
+async def inherited(folder):
+    heir, names = FileBacklog(folder, "scans "), []
+    await heir.inherit()
+    with trio.move_on_after(1):
+        while True:
+            for each in await heir.next_files():
+                if heir.take(each):
+                    names.append(each.file.path.name)
+                    heir.finish(each)
+    heir.close()
+    return names
 
 
 @pytest.mark.parametrize(
@@ -141,11 +153,10 @@ def inherited(folder):
     ],
     ids=["torn", "path", "newer", "state"],
 )
-def test_what_cannot_be_read_of_a_list_is_reported(tmp_path, caplog, change, names, warning):
-    listed(tmp_path).close()
-    (path,) = tmp_path.glob(".*.unread")
+async def test_what_cannot_be_read_of_a_list_is_reported(tmp_path, autojump_clock, caplog, change, names, warning):
+    path = listed(tmp_path)
     path.write_text(change(path.read_text()))
-    assert inherited(tmp_path) == names and warning in caplog.text
+    assert await inherited(tmp_path) == names and warning in caplog.text
     assert path.exists() is (warning == "newer dep2p")
 
 
@@ -153,53 +164,59 @@ def fail(*_arguments):
     raise OSError(errno.ENOSPC, "No space left on device")
 
 
-def list_of_version_1(folder, states):
-    """Write a list as 0.12.0 to 0.15.0 did: + is unread, - is finished, and from 0.15.0 on a space is taken."""
-    lines = ["dep2p-unread-v1"]
-    for state, name in zip(states, NAMES, strict=True):
-        (folder / name).touch()
-        os.utime(folder / name, ns=(7, 7))
-        fields = '"mtime_ns":7,"peer":"peer","size_bytes":0,"started_at_bytes":0,"seconds":0.5,"sha256":""'
-        lines.append(f'{state}{{"name":"{name}",{fields}}}')
-    path = folder / f".dep2p-0-{unread_lists.key_digest('scans ')}.unread"
-    path.write_text("\n".join(lines) + "\n")
-    return path
-
-
 @pytest.mark.parametrize(
     ("states", "letters"),
     [("--++", "FFUU"), ("- ++", "FTUU"), ("FT++", "FTUU")],
     ids=["0.12.0", "0.15.0", "half converted"],
 )
-def test_a_list_of_version_1_is_converted_and_keeps_its_states(tmp_path, caplog, states, letters):
-    path, heir = list_of_version_1(tmp_path, states), FileBacklog(tmp_path, "scans ")
-    heir.inherit([path])
-    heir.close()
-    first, *lines = path.read_text().splitlines()
-    assert first == "dep2p-unread-v2" and "".join(line[0] for line in lines) == letters
-    assert inherited(tmp_path) == NAMES[letters.count("F") :] and not path.exists()
+async def test_a_list_of_version_1_keeps_its_states(tmp_path, autojump_clock, caplog, states, letters):
+    path = listed(tmp_path, 1, states)
+    assert await inherited(tmp_path) == NAMES[letters.count("F") :] and not path.exists()
     assert ("for the last time" in caplog.text) is ("T" in letters) and "damaged" not in caplog.text
 
 
-def test_a_list_of_version_1_is_read_on_a_disk_that_takes_no_write(tmp_path, monkeypatch):
-    list_of_version_1(tmp_path, "- ++")
+async def test_a_list_of_version_1_is_read_on_a_disk_that_takes_no_write(tmp_path, autojump_clock, monkeypatch):
+    listed(tmp_path, 1, "- ++")
     monkeypatch.setattr(unread_lists, "write_at", fail)
-    assert inherited(tmp_path) == NAMES[1:]
+    assert await inherited(tmp_path) == NAMES[1:]
 
 
-def test_a_list_that_cannot_be_written_is_reported(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(unread_lists, "write_at", fail)
-    assert listed(tmp_path).close() == 0 and "would not be yielded after a restart: No space" in caplog.text
+async def test_a_file_that_cannot_be_listed_is_not_stored_or_confirmed(opened, autojump_clock, monkeypatch):
+    async with opened() as world:
+        path = world.file(10)
+        with monkeypatch.context() as patch:
+            patch.setattr(unread_lists, "write_at", fail)
+            assert (await world.send(path)).reason == "no_space"
+        assert not (world.inbox / path.name).exists()
+        await world.send_during(trio.lowlevel.checkpoint, path)
+        world.assert_arrived_once(path)
+
+
+async def test_single_files_wait_only_for_a_loop_that_is_read(opened, autojump_clock, monkeypatch):
+    monkeypatch.setattr("dep2p.calls.files.arrivals._UNREAD_MAX", 2)
+    async with opened() as world, receiving(world) as files:
+        await send(world)
+        assert (await anext(files)).path.name == NAMES[0]
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(send, world, ["last"])
+            await trio.sleep(5)
+            assert not (world.folder / "scans/last").exists()
+            assert await yielded(files) == [*NAMES[1:], "last"]
+
+
+async def test_a_program_that_ends_after_one_file_has_confirmed_it(opened, autojump_clock):
+    async with opened() as world, trio.open_nursery() as nursery, receiving(world) as files:
+        nursery.start_soon(send, world, NAMES[:1])
+        await anext(files)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
-def test_the_part_or_list_of_another_user_is_refused(tmp_path, caplog):
-    listed(tmp_path).close()
-    (path,) = tmp_path.glob(".*.unread")
+async def test_the_part_or_list_of_another_user_is_refused(tmp_path, autojump_clock, caplog):
+    path = listed(tmp_path)
     os.chown(path, 1, 1)
     with path.open() as file:
         assert not is_own_part(file.fileno(), tmp_path)
-    assert inherited(tmp_path) == [] and "this user has not written it" in caplog.text
+    assert await inherited(tmp_path) == [] and "this user has not written it" in caplog.text
 
 
 async def test_runs_that_each_take_one_file_get_each_file_once(opened, autojump_clock):

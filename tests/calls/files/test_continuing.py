@@ -140,10 +140,10 @@ async def test_a_refusal_after_a_restart_ends_the_call(opened, autojump_clock):
 @pytest.mark.parametrize("overwrite", [False, True])
 async def test_a_file_whose_verdict_is_lost_arrives_once(opened, autojump_clock, monkeypatch, overwrite, restarts):
     """Only the receiver that has stored the file can confirm it later."""
-    finish, stored = PartialFile.finish, trio.Event()
+    finish, stored = PartialFile.hand_over, trio.Event()
 
-    def finish_unheard(self, *, force):
-        finish(self, force=force)
+    def finish_unheard(self, move):
+        finish(self, move)
         trio.from_thread.run(world.cut)
         trio.from_thread.run_sync(stored.set)
 
@@ -154,7 +154,7 @@ async def test_a_file_whose_verdict_is_lost_arrives_once(opened, autojump_clock,
             await world.stop("receiving")
             await world.receive(overwrite=overwrite)
 
-    monkeypatch.setattr(PartialFile, "finish", finish_unheard)
+    monkeypatch.setattr(PartialFile, "hand_over", finish_unheard)
     async with opened(overwrite=overwrite) as world:
         path = world.file(MIB)
         (outcome,) = await world.send_during(restart, path, after_s=0)
@@ -166,7 +166,7 @@ async def test_a_file_whose_verdict_is_lost_arrives_once(opened, autojump_clock,
 @pytest.mark.parametrize("lost", ["end", "verdict", "verdict and receiver"])
 async def test_an_empty_file_continues_and_arrives_once(opened, autojump_clock, monkeypatch, overwrite, lost):
     """It has no bytes by which its sender could recognise an unfinished part."""
-    finish, end_item, was_cut = PartialFile.finish, FileSender.end_item, trio.Event()
+    finish, end_item, was_cut = PartialFile.hand_over, FileSender.end_item, trio.Event()
 
     def lose_end(self, sha256):
         if not was_cut.is_set():
@@ -176,8 +176,8 @@ async def test_an_empty_file_continues_and_arrives_once(opened, autojump_clock, 
                     end.end("connection reset")
         return end_item(self, sha256)
 
-    def finish_unheard(self, *, force):
-        finish(self, force=force)
+    def finish_unheard(self, move):
+        finish(self, move)
         trio.from_thread.run(world.cut)
         trio.from_thread.run_sync(was_cut.set)
 
@@ -189,7 +189,7 @@ async def test_an_empty_file_continues_and_arrives_once(opened, autojump_clock, 
             await world.receive(overwrite=overwrite)
 
     monkeypatch.setattr(
-        *((FileSender, "end_item", lose_end) if lost == "end" else (PartialFile, "finish", finish_unheard))
+        *((FileSender, "end_item", lose_end) if lost == "end" else (PartialFile, "hand_over", finish_unheard))
     )
     async with opened(overwrite=overwrite) as world:
         path = world.file(0)

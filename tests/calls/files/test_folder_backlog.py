@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 import trio
 
-from dep2p.calls.files.folders import backlog, tree
+from dep2p.calls.files import backlog, replacing
 from tests.calls.files.folders import files_of, hidden, scans
 
 
@@ -30,7 +30,7 @@ async def next_run(world, folder="kept"):
 
 
 async def test_a_sender_does_not_wait_for_the_loop_whose_files_stay_on_disk(opened, autojump_clock, monkeypatch):
-    monkeypatch.setattr("dep2p.calls.files.receiving._UNREAD_MAX", 2)
+    monkeypatch.setattr("dep2p.calls.files.arrivals._UNREAD_MAX", 2)
     monkeypatch.setattr(backlog, "_READ_BYTES", 1_000)
     monkeypatch.setattr(backlog, "_LIST_BYTES", 2_000)
     real, parsed = backlog.UnreadEntry, []
@@ -68,7 +68,7 @@ async def test_the_next_run_yields_the_rest_and_a_deadly_file_only_twice(opened,
 
 @pytest.mark.parametrize("named", [0, 2, 4])
 async def test_a_kill_among_the_renames_hides_and_repeats_no_file(opened, autojump_clock, monkeypatch, named):
-    real, calls = tree.give_name, []
+    real, calls = replacing.give_name, []
 
     def give_name(*arguments, **options):
         for is_done in (False, True):
@@ -77,7 +77,7 @@ async def test_a_kill_among_the_renames_hides_and_repeats_no_file(opened, autoju
             if not is_done:
                 calls.append(real(*arguments, **options))
 
-    monkeypatch.setattr(tree, "give_name", give_name)
+    monkeypatch.setattr(replacing, "give_name", give_name)
     async with opened() as world:
         async with receiving(world):
             await world.send(folder := scans(world, 4), name="kept")
@@ -102,7 +102,7 @@ async def test_a_moved_or_changed_file_is_left_out_and_one_with_a_new_time_is_no
 
 @pytest.mark.parametrize(
     ("old", "new", "count", "warning"),
-    [("scans/plate0/1.png", "scans/../../1.png", 1, "damaged line"), ("-v1", "-v2", 0, "newer dep2p")],
+    [("scans/plate0/1.png", "scans/../../1.png", 1, "damaged line"), ("-v2", "-v3", 0, "newer dep2p")],
 )
 async def test_what_cannot_be_read_of_a_list_is_reported(opened, autojump_clock, caplog, old, new, count, warning):
     async with opened() as world:

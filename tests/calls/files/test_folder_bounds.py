@@ -138,8 +138,8 @@ async def test_a_mark_of_a_later_release_is_left_alone(opened, autojump_clock):
 
 @pytest.mark.parametrize("path", ["../out", "a/../../out", "/out", "", "a//b", ".", ".dep2p-x.part", "a\\b", "a\0"])
 async def test_the_receiver_checks_each_path_itself(opened, autojump_clock, monkeypatch, path):
-    def entry(name, size_bytes, mtime_ns):
-        return EntryRecord(path if name == "bad" else name, size_bytes, mtime_ns)
+    def entry(name, *rest):
+        return EntryRecord(path if name == "bad" else name, *rest)
 
     monkeypatch.setattr(source, "EntryRecord", entry)
     async with opened(overwrite=True) as world:

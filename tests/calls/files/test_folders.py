@@ -153,7 +153,7 @@ async def test_bad_entries_are_named_and_the_rest_arrives(opened, autojump_clock
         good = content_of(folder := scans(world, closed=None))
         bad = {"a\nb/c": 1, ".DEP2P-x": 1, os.fsdecode(b"\xff"): 1, "private": 1, "grows": 99, "shrinks": 99}
         written(folder, bad | {"closed/file": 1, "large": 10_001})
-        (folder / "link").symlink_to(folder / "plate0")
+        (folder / "link").symlink_to("../inbox")
         os.mkfifo(folder / "pipe")
         with socket.socket(socket.AF_UNIX) as server, chdir(folder):
             server.bind("socket")
@@ -188,12 +188,12 @@ async def test_a_file_that_is_saved_after_its_listing_is_sent_and_a_link_in_its_
 ):
     real = pages.FolderPages.data
 
-    def change_first(self, wanted):
+    def change_first(self, *wanted):
         written(world.folder, {"secret/0.png": b"secret", "draft": b"saved"})
         (world.folder / "draft").rename(folder / "plate0/0.png")
         shutil.rmtree(folder / "plate1")
         (folder / "plate1").symlink_to(world.folder / "secret")
-        return real(self, wanted)
+        return real(self, *wanted)
 
     monkeypatch.setattr(pages.FolderPages, "data", change_first)
     async with opened() as world:

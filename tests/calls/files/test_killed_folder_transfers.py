@@ -9,28 +9,12 @@ from collections import Counter
 
 import pytest
 
+from tests.calls.files.dying import DIES
 from tests.calls.files.folders import content_of, files_of, hidden, written
 from tests.docs.programs import daemon_in_a_realm
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
 
-# The process kills itself at one of its calls on the disk: a timer would seldom meet the narrow moments.
-DIES = """
-import os, signal, sys
-left = [int(sys.argv.pop(1))]
-
-def counted(real):
-    def call(*arguments, **options):
-        left[0] -= 1
-        if left[0] == 0:
-            os.kill(os.getpid(), signal.SIGKILL)
-        return real(*arguments, **options)
-    return call
-
-def count(*names):
-    for name in names:
-        setattr(os, name, counted(getattr(os, name)))
-"""
 RECEIVER = f"""{DIES}
 import asyncio
 from dep2p.client import Client

@@ -19,12 +19,20 @@ async def result(value):
     return await value if inspect.isawaitable(value) else value
 
 
+class CountingNetwork(MemoryNetwork):
+    carried_bytes = 0
+
+    def post(self, sender, receiver, deliver, size_bytes=0):
+        self.carried_bytes += size_bytes
+        super().post(sender, receiver, deliver, size_bytes)
+
+
 class World:
     """Both members are opened the same way, as a `Node` or as a `Client`. A third one, the hub, stays up."""
 
     def __init__(self, nursery, folder, opening):
         self.nursery, self.folder, self.inbox = nursery, folder, folder / "inbox"
-        self.network = MemoryNetwork(latency_s=0.01, bytes_per_s=400_000)
+        self.network = CountingNetwork(latency_s=0.01, bytes_per_s=400_000)
         self.realm = Realm.generate("team")
         self._open = Node.open if opening == "node" else Client.embedded
         self.identities = {name: Identity.generate() for name in ("hub", "ann", "bob")}
@@ -85,6 +93,12 @@ class World:
             return await self.ann.send_file(self.ids["bob"], path, progress=self.steps.append, **options)
         except Exception as error:
             return error
+
+    async def cost_of(self, path, **options):
+        """Return the bytes that the network carries for a transfer that succeeds."""
+        before = self.network.carried_bytes
+        await self.ann.send_file(self.ids["bob"], path, **options)
+        return self.network.carried_bytes - before
 
     async def send_during(self, fault, *paths, after_s=3.0, **options):
         """Send the files at once, and run ``fault`` meanwhile. Return each file's result or error."""

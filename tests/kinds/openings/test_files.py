@@ -26,7 +26,7 @@ async def test_a_sent_file_reports_its_progress_and_replaces_no_other(program, p
         sent = await program.send_file(peer.peer_id, str(path), progress=steps.append)
         assert (await anext(files)).path.read_bytes() == CONTENT
         assert sent.sha256 == hashlib.sha256(CONTENT).hexdigest()
-        assert [each.done_bytes for each in steps] == [0, 2 << 20, 4 << 20, len(CONTENT)]
+        assert [each.done_bytes for each in steps] == [0, 2_088_960, 4_177_920, len(CONTENT)]
         assert (await program.send_file(peer.peer_id, path)).started_at_bytes == len(CONTENT)
         with pytest.raises(FileTransferError, match=r"out\.bin already exists") as refused:
             await program.send_file(peer.peer_id, written(folder, "out.bin", b"other"))

@@ -1,5 +1,7 @@
 """The records of a folder: their encoding, their order and their bounds."""
 
+import struct
+
 import cbor2
 import pytest
 from hypothesis import given
@@ -7,17 +9,20 @@ from hypothesis import strategies as st
 
 from dep2p.errors import ProtocolError
 from dep2p.protocols.messaging import folder_transfer
-from dep2p.protocols.messaging.file_names import check_entry_path
-from dep2p.protocols.messaging.file_transfer import OldReceiverError, folder_refusal
+from dep2p.protocols.messaging.file_names import check_entry_path, check_link
+from dep2p.protocols.messaging.file_transfer import OldReceiverError, folder_reply
 from dep2p.protocols.messaging.folder_transfer import (
     AskRecord,
     BeginRecord,
+    BlocksRecord,
+    CutRecord,
     DataRecord,
     DigestRecord,
     EndRecord,
     EntryRecord,
     FinishRecord,
     FolderRound,
+    GapsRecord,
     PageRounds,
     RefusedRecord,
     StoredFileRecord,
@@ -32,6 +37,8 @@ SHA, TURN, ENTRY = bytes(32), TurnRecord(), EntryRecord("a", 4, 0)
 LISTED = [ENTRY, ENTRY, TURN]
 WANTED = [*LISTED, (WantRecord(0, 2, SHA),), (TURN,)]
 BEGUN = [*WANTED, BeginRecord(0, 4, 0, 2)]
+CUTTING = [*LISTED, (WantRecord(0, block_bytes=2_048),), (WantRecord(1),), (TURN,)]
+AGREED = [*CUTTING, CutRecord(0, 0), BlocksRecord(b""), (GapsRecord(0, struct.pack(">QQ", 1, 1)),), TURN, (TURN,)]
 
 
 def played(records):
@@ -44,8 +51,8 @@ def played(records):
 
 def test_the_encoding_is_that_of_the_specification():
     (item,) = packed([ENTRY, EntryRecord("d", None, 0), TURN])
-    assert cbor2.loads(item) == [[0, "a", 4, 0], [0, "d", None, 0], [6]]
-    assert receiver_records(cbor2.dumps([[8, 1, 0, None, "a later field"]])) == [WantRecord(1)]
+    assert cbor2.loads(item) == [[0, "a", 4, 0, False, None], [0, "d", None, 0, False, None], [6]]
+    assert receiver_records(cbor2.dumps([[8, 1, 0, None, None, "a later field"]])) == [WantRecord(1)]
 
 
 def test_many_records_fill_several_items_that_each_can_be_read():
@@ -97,6 +104,15 @@ def test_a_page_has_only_the_rounds_that_it_needs():
         [*BEGUN, DataRecord(b"cde")],
         [*BEGUN, EndRecord(SHA)],
         [*BEGUN, TURN],
+        [*WANTED, BeginRecord(0, 4, 0, 0, 3)],
+        [*CUTTING, BlocksRecord(b"")],
+        [*CUTTING, CutRecord(1, 0)],
+        [*CUTTING, CutRecord(0, 1)],
+        [*CUTTING, CutRecord(0, 0), CutRecord(0, 0)],
+        [*CUTTING, (GapsRecord(0, b""),)],
+        [*AGREED, BeginRecord(0, 4, 0, 0, 2)],
+        [*AGREED, BeginRecord(0, 5, 0, 0, 3)],
+        [*AGREED, BeginRecord(0, 4, 0, 0, 3), DataRecord(b"ab")],
         [*BEGUN, EndRecord(None), BeginRecord(0, 4, 0, 0)],
     ],
 )
@@ -118,8 +134,21 @@ def test_a_path_must_leave_room_for_that_of_the_inbox():
         check_entry_path("/".join(["x" * 255] * 13))
 
 
+@pytest.mark.parametrize("target", ["b", "./b/", "../c/.d", "..", ".", "b//c"])
+def test_a_link_may_point_anywhere_in_its_folder(target):
+    assert check_link("a/link", target) == target
+
+
+@pytest.mark.parametrize(
+    "target", ["", "/etc", "../..", "../../scans/a", "b/..", "b/../../..", "b\0", "..\\..", "x" * 4_000]
+)
+def test_a_link_that_could_leave_its_folder_is_refused(target):
+    with pytest.raises(ValueError):
+        check_link("a/link", target)
+
+
 def test_a_reply_without_the_flag_is_that_of_an_older_receiver():
     for reply in ({"kind": "answer", "offset": 0, "sha256": SHA}, {"kind": "verdict", "code": "exists"}):
         with pytest.raises(OldReceiverError):
-            folder_refusal(cbor2.dumps(reply))
-    assert folder_refusal(cbor2.dumps({"kind": "verdict", "code": "refused"})).code == "refused"
+            folder_reply(cbor2.dumps(reply))
+    assert folder_reply(cbor2.dumps({"kind": "verdict", "code": "refused"})).code == "refused"

@@ -107,8 +107,8 @@ def test_a_transfer_finishes_over_a_thin_link(monkeypatch, name, kbit, size, var
         return work(*arguments)
 
     # Virtual time would leap while a thread reads a file. The library comes last, or an import would keep the patch.
-    folders = ("files.folders.backlog", "files.folders.receiving", "files.folders.steps")
-    for module in ("files.attempt", "files.receiving", "files.sending", *folders, "trace_collector.tidying"):
+    files = ("attempt", "backlog", "filling", "folders.receiving", "receiving", "sending", "steps")
+    for module in (*(f"files.{each}" for each in files), "trace_collector.tidying"):
         monkeypatch.setattr(f"dep2p.calls.{module}.run_sync", inline)
     monkeypatch.setattr("anyio.to_thread.run_sync", inline)
     run_seeded(transfer, name, kbit, size, variant, seed=1)

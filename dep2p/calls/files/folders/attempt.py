@@ -11,7 +11,7 @@ from dep2p.base.flag import Flag
 from dep2p.base.seams import time
 from dep2p.calls.files.attempt import TransferCourse
 from dep2p.calls.files.folders.pages import FolderPages
-from dep2p.calls.files.folders.steps import next_step
+from dep2p.calls.files.steps import next_step
 from dep2p.calls.files.transfer import END_S, HASH_BYTES_PER_S_MIN, FileTransfer, TransferStream
 from dep2p.calls.files.watching import AnnounceMove, StreamMotion, stall_limit_s, watch_path
 from dep2p.errors import Dep2pError, FileTransferError, RequestTimeoutError, StreamClosedError
@@ -22,7 +22,7 @@ from dep2p.protocols.messaging.file_transfer import (
     FileVerdict,
     OldReceiverError,
     folder_offer_item,
-    folder_refusal,
+    folder_reply,
 )
 from dep2p.protocols.messaging.folder_transfer import (
     AbortRecord,
@@ -38,7 +38,9 @@ from dep2p.protocols.messaging.folder_transfer import (
     WorkingRecord,
     packed,
     receiver_records,
+    weight,
 )
+from dep2p.protocols.wire.levels import FOLDER_LINKS
 
 _ITEM_BYTES_PER_S_MIN: Final = 1_024
 """A quarter of 32 kbit/s. An item that has left the node shows no progress until the receiver has all of it."""
@@ -67,15 +69,15 @@ class FolderAttempt:
         ``OSError``."""
         stream, pages = self._stream, self._pages
         await stream.send(folder_offer_item(FileOffer(name, 0, transfer_id=transfer_id, folder=pages.ahead())))
-        if (refusal := await self._answer(name)) is not None:
-            return refusal
+        if isinstance(reply := await self._answer(name), FileVerdict):
+            return reply
         self._course.begin(pages.progress(stream.peer))
         try:
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(self._listen)
                 tasks.start_soon(self._watch_progress)
                 tasks.start_soon(watch_path, stream, self._left_and_held, announce_move)
-                while await self._send_page():
+                while await self._send_page(level=reply):
                     pass
                 tasks.cancel_scope.cancel()
         except ExceptionGroup as group:
@@ -87,28 +89,30 @@ class FolderAttempt:
                 pass  # the receiver's end, so that leaving the block is no abort
         return pages.result(stream.peer, time.monotonic() - self._course.started_s)
 
-    async def _answer(self, name: str) -> FileVerdict | None:
+    async def _answer(self, name: str) -> FileVerdict | int:
         with anyio.move_on_after(self._timeout_s):
             async for item in self._stream:
                 try:
-                    return folder_refusal(item)
+                    return folder_reply(item)
                 except OldReceiverError:
                     text = f"the receiver of {name} takes no folders: upgrade its program to dep2p 0.16.0 or later"
                     raise FileTransferError(text, "old_receiver") from None
             raise StreamClosedError("the receiver closed the stream before it answered")
         raise RequestTimeoutError(f"no data was transferred for {self._timeout_s:g} s")
 
-    async def _send_page(self) -> bool:
+    async def _send_page(self, level: int) -> bool:
         """Send one page until it is confirmed. Return False if there is none."""
         pages, rounds = self._pages, self._rounds
-        await self._send_all(pages.fill())
+        await self._send_all(pages.fill(takes_links=level >= FOLDER_LINKS))
         if not pages.page:
             return False
         await self._end_round(pages.entries())
         if rounds.round is FolderRound.DIGESTS:
             await self._end_round(await self._send_all(pages.digests(sorted(rounds.asked))))
+        if rounds.round is FolderRound.BLOCKS:
+            await self._end_round(await self._send_all(pages.blocks(list(rounds.wanted.values()))))
         if rounds.round is FolderRound.DATA:
-            await self._end_round(await self._send_all(pages.data(list(rounds.wanted.values()))))
+            await self._end_round(await self._send_all(pages.data(list(rounds.wanted.values()), rounds.gaps)))
         pages.confirm()
         self._course.advances += 1
         self._report()
@@ -118,7 +122,7 @@ class FolderAttempt:
         """Send the records of some work, but return those of its last step."""
         while True:
             try:
-                records, is_done = await next_step(work)
+                records, is_done = await next_step(work, weight)
             finally:
                 self._pages.settle_unread()
             if is_done:

@@ -4,7 +4,6 @@ A hidden mark in the inbox records each (docs/spec/formats.md). Without it, a me
 directory of the receiving program, such as ``inbox/done``.
 """
 
-import hashlib
 import os
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -22,8 +21,7 @@ from dep2p.base.system.files import (
     sync_open_directory,
     write_at,
 )
-from dep2p.base.system.locks import lock_file
-from dep2p.calls.files.parts import is_own_part
+from dep2p.calls.files.parts import has_second_name, hidden_name, is_at, is_own_part, lock_if_possible
 from dep2p.calls.files.storing import Declined
 from dep2p.protocols.messaging.file_transfer import FileVerdictCode
 
@@ -34,11 +32,6 @@ _MARK_BYTES_MAX: Final = 1_024
 def open_directory(name: str, parent: int) -> int:
     """Open a directory in an open one, and follow no link. Raises ``OSError``."""
     return os.open(name, os.O_RDONLY | DIRECTORY | NO_FOLLOW, dir_fd=parent)
-
-
-def hidden_name(key: str, suffix: str) -> str:
-    """Return the name of a hidden file in the inbox."""
-    return f".dep2p-{hashlib.sha256(key.encode()).hexdigest()[:16]}.{suffix}"
 
 
 def claim_folder(inbox: Path, opened_inbox: int, name: str) -> int:
@@ -52,20 +45,20 @@ def claim_folder(inbox: Path, opened_inbox: int, name: str) -> int:
     if _is_taken(name, opened_inbox) and not _is_taken(mark_name, opened_inbox):
         raise taken
     with ExitStack() as closing, ExitStack() as on_error:
-        mark = os.open(mark_name, os.O_RDWR | os.O_CREAT | NO_FOLLOW | NO_WAIT, 0o600, dir_fd=opened_inbox)
-        closing.callback(os.close, mark)
-        if not is_own_part(mark, inbox):
-            raise Declined(FileVerdictCode.REFUSED, f"{name} belongs to another user of the receiving directory")
-        lock_file(mark, wait=True)  # another member may begin to send the same folder just now
+        mark = _locked_mark(inbox / mark_name, name, closing)
         content = os.read(mark, _MARK_BYTES_MAX).decode(errors="replace")
         try:
             FOLDER_MARK.check_mark(name, content, _MARK)
         except LaterReleaseError as error:
             raise Declined(FileVerdictCode.REFUSED, str(error)) from None
         if not _is_taken(name, opened_inbox):
+            if has_second_name(mark):
+                os.unlink(mark_name, dir_fd=opened_inbox)
+                mark = _locked_mark(inbox / mark_name, name, closing)
             os.ftruncate(mark, 0)  # an empty mark says that the directory is being created
             content = ""
-            os.mkdir(name, dir_fd=opened_inbox)
+            with suppress(FileExistsError):  # no lock has kept another transfer out; an empty directory still passes
+                os.mkdir(name, dir_fd=opened_inbox)
         try:
             top = open_directory(name, opened_inbox)
         except NotADirectoryError:
@@ -78,6 +71,21 @@ def claim_folder(inbox: Path, opened_inbox: int, name: str) -> int:
             _record(mark, top, opened_inbox, name)
         on_error.pop_all()
         return top
+
+
+def _locked_mark(path: Path, name: str, closing: ExitStack) -> int:
+    """Open or create a mark. One with a second name may be read, so an empty one, which needs a write, is replaced."""
+    while True:
+        mark = os.open(path, os.O_RDWR | os.O_CREAT | NO_FOLLOW | NO_WAIT, 0o600)
+        closing.callback(os.close, mark)
+        if not is_own_part(mark, path.parent):
+            raise Declined(FileVerdictCode.REFUSED, f"{name} belongs to another user of the receiving directory")
+        lock_if_possible(mark, wait=True)  # another member may begin to send the same folder just now
+        if not is_at(mark, path):
+            continue
+        if os.fstat(mark).st_size or not has_second_name(mark):
+            return mark
+        path.unlink()
 
 
 def _is_taken(name: str, parent: int) -> bool:

@@ -1,14 +1,18 @@
 """What the sender of a folder remembers from stream to stream: its place, its unconfirmed page and its totals."""
 
-from collections.abc import Iterator
+import os
+from collections.abc import Generator, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from dep2p.calls.files.folders.source import SourceEntry, digest_of, records_of, skipped_for, walk
+from dep2p.calls.files.folders.exclusions import Exclusions
+from dep2p.calls.files.folders.source import CutFile, SourceEntry, blocks_of, digest_of, records_of, skipped_for, walk
 from dep2p.calls.files.transfer import FileTransfer, FolderTotals
 from dep2p.errors import FileTransferError, SkippedEntry
 from dep2p.errors.outside_text import printable
+from dep2p.protocols.messaging.file_blocks import AskedGaps
 from dep2p.protocols.messaging.folder_transfer import (
     FOLDER_ENTRIES_MAX,
     PAGE_ENTRIES_MAX,
@@ -26,6 +30,10 @@ _NAMED_MAX: Final = 20
 """The skipped entries in the text of the error."""
 
 
+def _is_link(entry: SourceEntry | SkippedEntry) -> bool:
+    return isinstance(entry, SourceEntry) and entry.record.link is not None
+
+
 class FolderPages:
     """The entries of a folder on their way. An entry is *settled* once it is stored, found unchanged, or skipped.
 
@@ -33,12 +41,15 @@ class FolderPages:
     the event loop may settle other entries meanwhile.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, exclusions: Exclusions) -> None:
         self.folder = folder
+        self._name, self._exclusions = Path(os.path.abspath(folder)).name, exclusions
+        self._has_links = False
         self.page: list[SourceEntry] = []
         self.confirmed_pages: int = 0
         self.largest_bytes: int = 0
-        self._walk = walk(folder)
+        self._walk = self._links_last()
+        self._cut: dict[int, CutFile] = {}
         self._unsettled: dict[int, int] = {}
         """The size of each such entry of the page, as it is counted in ``size_bytes``."""
         self._begun: dict[int, BeginRecord] = {}
@@ -54,9 +65,24 @@ class FolderPages:
         """Close the directories."""
         self._walk.close()
 
+    def _all(self) -> Iterator[SourceEntry | SkippedEntry]:
+        return walk(self.folder, lambda path, is_dir: self._exclusions.has(self._name, path, is_directory=is_dir))
+
+    def _links_last(self) -> Generator[SourceEntry | SkippedEntry | None]:
+        """Yield all entries, and None before the links. So ``current`` points to a new version once that is whole."""
+        for entry in self._all():
+            if _is_link(entry):
+                self._has_links = True
+            else:
+                yield entry
+        if self._has_links:
+            if self.page:
+                yield None
+            yield from (entry for entry in self._all() if _is_link(entry))
+
     def measure(self) -> Iterator[None]:
         """Count the files and their bytes. Raises ``OSError``, and FileTransferError for too many."""
-        for count, entry in enumerate(walk(self.folder), 1):
+        for count, entry in enumerate(self._all(), 1):
             if count > FOLDER_ENTRIES_MAX:
                 text = f"{self.folder} has over {FOLDER_ENTRIES_MAX:,} entries: send its subfolders one by one"
                 raise FileTransferError(text, "too_large")
@@ -66,10 +92,14 @@ class FolderPages:
                 self.largest_bytes = max(self.largest_bytes, entry.record.size)
             yield
 
-    def fill(self) -> Iterator[None]:
+    def fill(self, *, takes_links: bool) -> Iterator[None]:
         """Read the next page, unless the last one is unconfirmed. At the folder's end the page stays empty."""
+        if not takes_links and any(map(_is_link, self.page)):
+            raise FileTransferError(f"the receiver has been replaced by an older one: send {self.folder} again")
         while not self._is_listed:
             entry = next(self._walk, None)
+            if isinstance(entry, SourceEntry) and _is_link(entry) and not takes_links:
+                entry = SkippedEntry(entry.record.path, "not_a_file", "it is a link, and the receiver needs dep2p 0.17")
             if isinstance(entry, SkippedEntry):
                 self._unread.append((None, entry))
             elif entry is not None:
@@ -91,12 +121,22 @@ class FolderPages:
                 self._unread.append((index, skipped_for(self.page[index].record.path, error)))
                 yield None
 
-    def data(self, wanted: list[WantRecord]) -> Iterator[SenderRecord | None]:
+    def blocks(self, wanted: list[WantRecord]) -> Iterator[SenderRecord | None]:
+        """Yield the lists of the blocks of those files of which the receiver has an earlier version."""
+        self._cut = {}
+        for want in wanted:
+            if want.block_bytes is not None and want.index in self._unsettled:
+                with suppress(OSError, FileTransferError):  # `data` tries the whole file, and reports what fails
+                    if (cut := (yield from blocks_of(self.folder, self.page[want.index], want))) is not None:
+                        self._cut[want.index] = cut
+
+    def data(self, wanted: list[WantRecord], gaps: Mapping[int, AskedGaps]) -> Iterator[SenderRecord | None]:
         """Yield the files that the receiver lacks, except those that were skipped on an earlier stream."""
         for want in wanted:
             try:
                 if want.index in self._unsettled:
-                    yield from records_of(self.folder, self.page[want.index], want)
+                    entry, cut = self.page[want.index], self._cut.get(want.index)
+                    yield from records_of(self.folder, entry, want, cut, gaps.get(want.index))
             except (OSError, FileTransferError) as error:
                 self._unread.append((want.index, skipped_for(self.page[want.index].record.path, error)))
                 yield None
@@ -120,7 +160,7 @@ class FolderPages:
             begin = self._begun[index]
             self._size_bytes += begin.size - self._unsettled.pop(index)
             self._done_bytes += begin.size
-            self._sent_bytes += begin.size - begin.offset
+            self._sent_bytes += begin.size - begin.offset - begin.kept_bytes
             self._sent += 1
 
     def settle_skipped(self, index: int, reason: str, detail: str) -> None:

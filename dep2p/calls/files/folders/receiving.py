@@ -9,8 +9,8 @@ import anyio
 from anyio.to_thread import run_sync
 
 from dep2p.base.seams import time
-from dep2p.calls.files.folders.steps import STEP_BYTES, STEP_S, next_step
 from dep2p.calls.files.folders.store import FolderStore, StagedFile
+from dep2p.calls.files.steps import STEP_BYTES, STEP_S, next_step
 from dep2p.calls.files.transfer import HASH_BYTES_PER_S_MIN, FileTransfer, FolderTotals, OnProgress, TransferStream
 from dep2p.protocols.messaging.folder_transfer import (
     FinishRecord,
@@ -24,6 +24,7 @@ from dep2p.protocols.messaging.folder_transfer import (
     WorkingRecord,
     packed,
     sender_records,
+    weight,
 )
 
 Storing = Callable[[Sequence[tuple[FileTransfer, int]]], AbstractAsyncContextManager[set[int]]]
@@ -81,7 +82,8 @@ class FolderReception:
                 return self._transfer(self._done_bytes, self._done_bytes, totals, time.monotonic() - began_s)
             held_bytes += len(item)
             is_full = held_bytes >= STEP_BYTES or len(held) >= _HELD_RECORDS_MAX
-            is_due = rounds.round is FolderRound.DATA and (is_full or anyio.current_time() - acted_s >= STEP_S)
+            is_long = rounds.round in (FolderRound.BLOCKS, FolderRound.DATA)
+            is_due = is_long and (is_full or anyio.current_time() - acted_s >= STEP_S)
             if is_due or not rounds.is_senders_turn:
                 await self._act(held)
                 held, held_bytes, acted_s = [], 0, anyio.current_time()
@@ -102,14 +104,14 @@ class FolderReception:
             await self._send([*answers, WorkingRecord(store.held_bytes)])
 
     def _refreshed(self, work: Iterator[ReceiverRecord | None]) -> Iterator[ReceiverRecord | None]:
-        self._store.tree.refresh()
+        self._store.refresh()
         yield from work
 
     async def _work(self, work: Iterator[ReceiverRecord | None]) -> list[ReceiverRecord]:
         """Do some work, and store its files step by step. Send the answers, but return those of the last step."""
         store = self._store
         while True:
-            answers, is_done = await next_step(work)
+            answers, is_done = await next_step(work, weight)
             if store.staged:
                 staged, store.staged = store.staged, []
                 # Once a file has its name, the program must learn of it.
@@ -123,7 +125,7 @@ class FolderReception:
     async def _place(self, staged: list[StagedFile]) -> list[StoredFileRecord | RefusedRecord]:
         outcomes: list[StoredFileRecord | RefusedRecord] | None = None
         try:
-            async with self._listeners.storing([(self._file(each), each.mtime_ns) for each in staged]) as stored:
+            async with self._listeners.storing([(self._file(each), each.stamp.mtime_ns) for each in staged]) as stored:
                 outcomes = await run_sync(self._store.place, staged)
                 stored.update(number for number, each in enumerate(outcomes) if isinstance(each, StoredFileRecord))
         except OSError as error:
@@ -134,14 +136,13 @@ class FolderReception:
             begin = staged[number].begin
             self._stored += 1
             self._done_bytes += begin.size
-            self._new_bytes += begin.size - begin.offset
+            self._new_bytes += begin.size - begin.offset - begin.kept_bytes
         return outcomes
 
     def _file(self, staged: StagedFile) -> FileTransfer:
         begin, path = staged.begin, self._folder / staged.path
-        return FileTransfer(
-            path, self._stream.peer, begin.size, begin.size, begin.offset, staged.seconds, staged.sha256.hex()
-        )
+        sizes, sha256 = (begin.size, begin.size, begin.offset), staged.sha256.hex()
+        return FileTransfer(path, self._stream.peer, *sizes, staged.seconds, sha256, reused_bytes=begin.kept_bytes)
 
     def _count(self, answers: list[ReceiverRecord]) -> None:
         store = self._store

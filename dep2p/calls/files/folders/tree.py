@@ -12,12 +12,13 @@ from typing import Final
 from unicodedata import normalize
 
 from dep2p.base.seams import entropy
-from dep2p.base.system.files import DIRECTORY, NO_FOLLOW, NO_WAIT, sync_open_directory
+from dep2p.base.system.files import DIRECTORY, sync_open_directory, where_supported
 from dep2p.base.system.locks import lock_file
-from dep2p.calls.files.folders.claim import claim_folder, hidden_name, open_directory
-from dep2p.calls.files.parts import is_at
-from dep2p.calls.files.storing import Declined, check_space, give_name
-from dep2p.protocols.messaging.file_names import check_file_name
+from dep2p.calls.files.folders.claim import claim_folder, open_directory
+from dep2p.calls.files.parts import hidden_name, is_at
+from dep2p.calls.files.replacing import InboxPlace
+from dep2p.calls.files.storing import Declined, check_space
+from dep2p.protocols.messaging.file_names import check_file_name, check_link
 from dep2p.protocols.messaging.file_transfer import FileVerdictCode
 
 BLOCK_BYTES: Final = 4_096
@@ -34,7 +35,7 @@ class FolderTree:
 
     def __init__(self, inbox: Path, peer: str, name: str, free_bytes_min: int) -> None:
         """Raises `Declined` and ``OSError``."""
-        self._path = inbox / check_file_name(name)
+        self._name, self._path = name, inbox / check_file_name(name)
         self._free_bytes_min = free_bytes_min
         self._stage_path = inbox / hidden_name(f"{peer}\0{name}", "stage")
         self._chain: list[tuple[str, int]] = []
@@ -151,29 +152,58 @@ class FolderTree:
                 raise Declined(FileVerdictCode.BAD_NAME, text)
         return status
 
-    def file_status(self, path: str) -> os.stat_result | None:
-        """Return the status of a file, or None if its name is free. Raises `Declined` and ``OSError``."""
+    def look(self, path: str) -> tuple[InboxPlace, os.stat_result | None]:
+        """Return the place of an entry, which is valid until the next call, and what is there.
+
+        Raises `Declined` and ``OSError``.
+        """
         directory, _, name = path.rpartition("/")
-        status = self._look(name, self.enter(directory))
-        if status is not None and not stat.S_ISREG(status.st_mode):
-            raise Declined(FileVerdictCode.EXISTS, f"{name} already exists, and is not a regular file")
+        parent = self.enter(directory)
         if self._follows_interruption:
             self._unsynced.add(directory)
-        return status
+        return InboxPlace(f"{self._name}/{path}", name, parent), self._look(name, parent)
 
-    def open_file(self, path: str) -> int:
-        """Open a stored file for reading. Raises `Declined` and ``OSError``."""
-        directory, _, name = path.rpartition("/")
-        return os.open(name, os.O_RDONLY | NO_FOLLOW | NO_WAIT, dir_fd=self.enter(directory))
+    def look_for_file(self, path: str) -> tuple[InboxPlace, os.stat_result | None]:
+        """As `look`, but raise `Declined` unless the name is free, or has what a transfer could have put there."""
+        place, status = self.look(path)
+        if status is not None and not stat.S_ISREG(status.st_mode) and self.link_at(path, place) is None:
+            what = "is a directory" if stat.S_ISDIR(status.st_mode) else "is not a regular file"
+            raise Declined(FileVerdictCode.EXISTS, f"{place.name} already exists, and {what}")
+        return place, status
+
+    def link_at(self, path: str, place: InboxPlace) -> str | None:
+        """Return the target of a link that stays inside. Any other link is the receiver's own."""
+        with suppress(OSError, ValueError):
+            return check_link(path, os.readlink(place.name, dir_fd=place.parent))
+        return None
+
+    def make_link(self, place: InboxPlace, target: str, *, replaces: bool) -> None:
+        """Create a link, or put it in the place of a file or a link in one step. Raises `Declined` and ``OSError``."""
+        check_space(self._path, BLOCK_BYTES, self._free_bytes_min)
+        name, parent = (self._staged_name(), self._stage) if replaces else (place.name, place.parent)
+        with where_supported():
+            os.symlink(target, name, dir_fd=parent)
+            if replaces:
+                os.replace(name, place.name, src_dir_fd=parent, dst_dir_fd=place.parent)
+            return self.note_named(place)
+        raise Declined(FileVerdictCode.REFUSED, "it is a link, and the receiver's disk has none: exclude it")
+
+    def note_named(self, place: InboxPlace) -> None:
+        """Have the next `sync` put a new name on disk."""
+        self._unsynced.add(place.path.partition("/")[2].rpartition("/")[0])
+
+    def staged(self, name: str) -> InboxPlace:
+        """Return the place of a staged file."""
+        return InboxPlace("", name, self._stage)
 
     def _staged_name(self) -> str:
         self._count += 1
         return f"{self._prefix}-{self._count}"
 
-    def create_staged(self) -> tuple[str, int]:
+    def create_staged(self, mode: int = 0o666) -> tuple[str, int]:
         """Create a file in the stage, and return its name and descriptor. The private stage hides it, not its mode."""
         name = self._staged_name()
-        return name, os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666, dir_fd=self._stage)
+        return name, os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode, dir_fd=self._stage)
 
     def move_to_stage(self, part: Path) -> str:
         """Move a complete part file from the inbox into the stage, and return its name."""
@@ -185,13 +215,6 @@ class FolderTree:
         """Delete a staged file."""
         with suppress(OSError):
             os.unlink(staged, dir_fd=self._stage)
-
-    def place(self, staged: str, path: str, *, force: bool) -> None:
-        """Give a staged file its name. Raises `Declined` and ``OSError``."""
-        directory, _, name = path.rpartition("/")
-        replaces = self.file_status(path) is not None and force
-        give_name(Path(staged), Path(name), replaces=replaces, inside=(self._stage, self.enter(directory)))
-        self._unsynced.add(directory)
 
     def sync(self) -> Iterator[None]:
         """Put the new names on disk, with one sync for each directory. Raises ``OSError``."""

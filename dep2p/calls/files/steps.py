@@ -1,18 +1,17 @@
 """Runs the work on a disk in short steps, so that a transfer can report, and be cancelled, between them."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from anyio.to_thread import run_sync
 
 from dep2p.base.seams import time
-from dep2p.protocols.messaging.folder_transfer import FolderRecord, weight
 
 STEP_S: Final = 0.5
 STEP_BYTES: Final = 2 << 20
 
 
-async def next_step[R: FolderRecord](work: Iterator[R | None]) -> tuple[list[R], bool]:
+async def next_step[R](work: Iterator[R | None], weight: Callable[[R], int] = lambda _: 0) -> tuple[list[R], bool]:
     """Advance ``work`` in a thread. Return its records, and whether it has ended. It yields None where it may pause.
 
     A switch of threads costs more than a small file does, so one step takes many.
