@@ -5,6 +5,7 @@ import json
 import os
 import sys
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -74,7 +75,7 @@ BENCHES: Mapping[str, tuple[Callable[[Run], Awaitable[list[Result]]], str]] = {
     "soak": (soak, "20 daemons behind routers for 30 minutes, killed and moved: nothing is lost, nothing grows"),
     "upgrade": (upgrade, "five daemons under traffic go from the previous release to this tree, one at a time"),
     "stream": (stream, "bulk one way, against a py-libp2p stream"),
-    "folders": (folders, "3,000 and 30,000 small files, new and unchanged, and ten large ones, against rsync"),
+    "folders": (folders, "3,000 and 30,000 small files, ten large ones and a changed one, against rsync over ssh"),
     "dial": (dial, "a fresh node to a usable connection, against py-libp2p host.connect"),
     "memory": (memory, "resident memory, idle and for each connected peer, against a py-libp2p host"),
     "footprint": (footprint, "the start of a daemon and of commands; a daemon's memory before and after a burst"),
@@ -111,7 +112,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--quick", action="store_true", help="a shorter run: 25 seconds for most benchmarks or attacks")
     parser.add_argument("--json", action="store_true", help="one object on the last line of the output")
     parser.add_argument("--store", choices=STORES, help="crash: only this store; else each that is installed")
-    parser.add_argument("--rounds", type=int, metavar="N", help="crash: how often to kill, 100 by default")
+    parser.add_argument("--rounds", type=int, metavar="N", help="crash: the kills, 100 by default; folders: the rounds")
     parser.add_argument("--attack", choices=SCENARIOS, help="hostile: only this attack; else each of them")
     parser.add_argument("--members", type=int, metavar="N", help="realm: the largest size; else the most that fit")
     parser.add_argument("--profile", metavar="DIR", type=Path, help="write a cProfile file for each process; slower")
@@ -120,7 +121,8 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     options = parser.parse_args(arguments)
     if (options.name == "gate") != (options.base is not None):
         parser.error("gate, and nothing else, takes a commit: python -m bench gate main")
-    if options.name not in ("crash", "all") and (options.store is not None or options.rounds is not None):
+    has_foreign_rounds = options.rounds is not None and options.name != "folders"
+    if options.name not in ("crash", "all") and (options.store is not None or has_foreign_rounds):
         parser.error("--store and --rounds are options of crash")
     if options.name not in ("hostile", "all") and options.attack is not None:
         parser.error("--attack is an option of hostile")
@@ -141,6 +143,8 @@ def main(arguments: list[str]) -> int:
             print(f"{name:10} {text}")
         return 0
     effort = TINY if options.tiny else QUICK if options.quick else FULL
+    if options.name == "folders" and options.rounds is not None:
+        effort = replace(effort, rounds=options.rounds)
     if options.profile is not None:
         options.profile.mkdir(parents=True, exist_ok=True)
     run = Run(effort, profile_dir=options.profile, ours=options.ours)

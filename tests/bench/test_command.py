@@ -62,7 +62,12 @@ NAMES = {
     "folders": {
         f"folders/{case}{unit}"
         for case in ("3000", "3000/unchanged", "30000", "30000/unchanged", "large")
-        for unit in ("", "/cpu")
+        for unit in ("", "/cpu", "/bytes")
+    }
+    | {
+        f"folders/backup/{case}{unit}"
+        for case in ("unchanged", "pages", "insertion")
+        for unit in ("", "/cpu", "/bytes")
     }
     | {"folders/single/cpu"},
     "dial": {"dial", "dial/request"},
