@@ -172,7 +172,7 @@ async def test_a_refused_touch_ends_its_own_delivery_and_no_later_one(
 
             monkeypatch.setattr(consumer, "confirm", refuse)
             table = ConsumerTable(None, Counter())
-            name = table.add(WatchedConsumer(consumer, asks_first=True), "")
+            name = table.add(WatchedConsumer(consumer, asks_first=True))
             assert (await table.settle(name, [DeliveryResult(Settle.TOUCH, *key)], SettleMessages())).refused
             assert consumer.holds(*key) is comes_again
 

@@ -140,19 +140,18 @@ async def test_a_new_size_lasts_and_keeps_messages_positions_and_programs(start)
 
 
 @pytest.mark.usefixtures("machine_clock")
-async def test_all_shards_get_the_size_or_none_and_a_differing_one_is_repaired(autojump_clock):
+async def test_all_shards_get_the_size_also_one_that_was_down_and_a_differing_one_is_repaired(autojump_clock):
     async with cluster(2) as nodes:
         queues = nodes.sides[0].queues
         shard = (await make(queues, nodes.sides, 2, message_bytes_max=10)).shards[1].shard
         keys = [key_at(await queues.route("jobs"), side.peer)[0] for side in nodes.sides]
         await nodes.kill(1)
-        with pytest.raises(Dep2pError):
+        with pytest.raises(Dep2pError, match="is recorded"):
             await queues.set_message_size("jobs", 100)
         with pytest.raises(MessageTooLargeError, match=re.escape("`dep2p queue message-size jobs 1M --realm")):
-            await queues.publish("jobs", bytes(100), key=keys[0])
+            await queues.publish("jobs", bytes(101), key=keys[0])
         await nodes.restart(1)
-        await trio.sleep(CHECK_S)
-        await queues.set_message_size("jobs", 100)
+        await trio.sleep(CHECK_S + 15)
         for key in keys:
             await queues.publish("jobs", bytes(100), key=key)
         await nodes.sides[1].queues.set_message_size(shard, 10)
