@@ -16,7 +16,7 @@ async def queues(autojump_clock):
         yield side.queues
 
 
-async def test_the_block_raises_the_first_unseen_failure_and_counts_the_others(queues, caplog):
+async def test_the_block_raises_the_first_unseen_failure_and_counts_the_others(queues, caplog, autojump_clock):
     with pytest.raises(MessageTooLargeError) as raised:
         async with queues.producer("jobs") as producer:
             for _ in range(2):
@@ -27,14 +27,14 @@ async def test_the_block_raises_the_first_unseen_failure_and_counts_the_others(q
     assert "2 messages sent to 'jobs' have failed" in caplog.text
 
 
-async def test_the_block_raises_for_a_message_that_is_left_unsent(queues):
+async def test_the_block_raises_for_a_message_that_is_left_unsent(queues, autojump_clock):
     with pytest.raises(StreamClosedError, match="may or may not"):
         async with queues.producer("jobs", order="strict", close_timeout_s=1) as producer:
             for _ in range(2):
                 await producer.send(b"job", key="k")
 
 
-async def test_the_block_ends_quietly_after_failures_that_the_program_has_seen(queues):
+async def test_the_block_ends_quietly_after_failures_that_the_program_has_seen(queues, autojump_clock):
     async with queues.producer("jobs") as producer:
         with pytest.raises(MessageTooLargeError):
             await producer.publish(LARGE)
@@ -46,7 +46,7 @@ async def test_the_block_ends_quietly_after_failures_that_the_program_has_seen(q
             await producer.publish(b"no room", timeout_s=1)
 
 
-async def test_an_error_of_the_block_itself_comes_first(queues):
+async def test_an_error_of_the_block_itself_comes_first(queues, autojump_clock):
     with pytest.raises(KeyError):
         async with queues.producer("jobs") as producer:
             await producer.send(LARGE)
