@@ -90,7 +90,7 @@ def skipped_jobs(plan, events):
         each.message
         for copy in _copies(plan.lasting_readers, workers[0])
         for each in events[copy.name, "got"]
-        if each.at_s >= events[copy.name, "subscribed"][-1].at_s
+        if each.at_s >= events[copy.name, "subscribed"][-1].at_s and not plan.actors[each.message[0]].has_short_ttl
     }
     return sorted(stored - {each.message for worker in workers for each in events[worker.name, "got"]})
 
