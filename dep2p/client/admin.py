@@ -6,12 +6,12 @@ from urllib.parse import quote
 from dep2p.base.arguments import checks_arguments
 from dep2p.calls.mqtt_hint import warn_of_filters_in_rights
 from dep2p.client.transport import LOOK_TIMEOUT_S, Transport
-from dep2p.control.dashboard import DashboardClosed, DashboardLink, OpenDashboard
 from dep2p.control.encoding import fields_of
 from dep2p.control.monitor import MonitorQuery, MonitorView
 from dep2p.control.mqtt import MqttClientList
 from dep2p.control.replies import Configuration, DrainState, LimitsSummary, ShutdownState
 from dep2p.control.rights import CreatedToken, CreateToken, TokenList, TokenSummary
+lazy from dep2p.control.dashboard import DashboardClosed, DashboardLink, OpenDashboard
 
 
 @checks_arguments
@@ -61,7 +61,7 @@ class ClientAdmin:
         """List the daemon's MQTT sessions, and the other members that have a listener, with their backlogs."""
         return await self._transport.ask("GET", "/v1/mqtt/clients", MqttClientList)
 
-    async def dashboard_link(self, *, read_only: bool = False) -> DashboardLink:
+    async def dashboard_link(self, *, read_only: bool = False) -> "DashboardLink":
         """Return a link that logs one browser in to the web dashboard, once, within five minutes.
 
         With ``read_only`` the login cannot change anything or read payloads. Raises ControlError D6020 when the

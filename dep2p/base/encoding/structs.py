@@ -2,8 +2,8 @@
 
 import re
 from collections.abc import Mapping
-from difflib import get_close_matches
 from typing import Final
+lazy from difflib import get_close_matches
 
 import msgspec
 from msgspec import Struct, inspect
