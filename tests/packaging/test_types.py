@@ -116,7 +116,8 @@ def test_every_public_name_has_a_complete_type(tmp_path: Path) -> None:
     done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True)
     symbols = json.loads(done.stdout)["typeCompleteness"]["symbols"]
     assert len(symbols) > 10_000, done.stdout[:2_000] + done.stderr
-    unchecked = () if find_spec("pyspark") else ("dep2p.spark_analytics.",)  # where `make spark` has not run
+    unchecked = ("dep2p.host.carried.",)  # py-libp2p, which no program imports under that name
+    unchecked += () if find_spec("pyspark") else ("dep2p.spark_analytics.",)  # where `make spark` has not run
     incomplete = {
         symbol["name"]: [diagnostic["message"] for diagnostic in symbol["diagnostics"]]
         for symbol in symbols
