@@ -5,7 +5,9 @@ import math
 import pytest
 import trio
 
-from dep2p.client import Client, NotCapturedError, QueueAccessError, QueueNotFoundError
+from dep2p import DeliveryExpiredError
+from dep2p.client import Client, DaemonUnreachableError, NotCapturedError, QueueAccessError, QueueNotFoundError
+from tests.node.delivery.daemons import at_a_site
 from tests.node.history.capture.clients_setup import two_clients
 
 
@@ -99,3 +101,47 @@ async def test_a_wrong_wait_is_refused(wait_s, tmp_path):
     with pytest.raises(ValueError, match="startup_wait_s"):
         async with Client.open(data_dir=tmp_path, startup_wait_s=wait_s):
             pass
+
+
+async def reachable_after(daemon, seconds):
+    await trio.sleep(seconds)
+    daemon.is_reachable = True
+
+
+@at_a_site
+async def test_the_first_calls_wait_for_their_daemon_in_order_and_later_ones_do_not(site):
+    home = await site.daemon()
+    async with home.client() as reader, reader.subscribe("news") as news:
+        home.is_reachable = False
+        async with home.client(startup_wait_s=60) as client:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(reachable_after, home, 30)
+                for body in b"1", b"2", b"3":
+                    nursery.start_soon(client.publish, "news", body)
+                    await trio.sleep(1)
+            assert [(await anext(news)).body for _ in range(3)] == [b"1", b"2", b"3"]
+            home.is_reachable = False
+            home.cut_newest_link()
+            await trio.sleep(1)
+            with trio.fail_after(1), pytest.raises(DaemonUnreachableError):
+                await client.status()
+
+
+@at_a_site
+async def test_the_first_call_fails_after_its_wait(site):
+    home = await site.daemon()
+    home.is_reachable, began_s = False, trio.current_time()
+    async with home.client(startup_wait_s=20) as client:
+        with pytest.raises(DaemonUnreachableError):
+            await client.status()
+    assert trio.current_time() - began_s == pytest.approx(20, abs=0.1)
+
+
+@at_a_site
+async def test_a_command_expires_while_it_waits_for_its_daemon(site):
+    home, peer = await site.pair()
+    home.is_reachable = False
+    async with home.client(startup_wait_s=60) as client, trio.open_nursery() as nursery:
+        nursery.start_soon(reachable_after, home, 30)
+        with pytest.raises(DeliveryExpiredError, match="was not sent"):
+            await client.send(peer.control.node.peer_id, "drawer", b"open", reliable=True, ttl_s=10)
