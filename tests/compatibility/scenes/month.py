@@ -67,7 +67,7 @@ def check_hub(scene):
     until(lambda: ORDERS[0] not in history(hub, "team", "shop", "since_ms=999999999999"), "retention removes orders")
     assert [each.excerpt.encode() for each in hub.client.queues.of("team").set_aside("events", "books")] == ORDERS[1:3]
     laptop.client.publish_reliably("shop.placed", ORDERS[4], realm="team").wait()
-    with hub.feed("GET", "/v1/topics/shop.%3E/messages?realm=team&durable=books") as lines:
+    with hub.feed("GET", "/v1/topics/shop.%3E/messages?realm=team&durable=books&confirm=0") as lines:
         assert read(lines, 3) == [*ORDERS[1:3], ORDERS[4]]
     assert history(hub, "fleet", "sensors", "durable=database") == UNREAD, "a position that is a difference"
     hub.kill()

@@ -385,3 +385,16 @@ def test_a_confirmation_needs_its_reader_and_counts_only_what_was_sent(served: S
         assert served.http.post(path, json={"handled": 1}).json()["field"] == "handled"
     served.wait_until(lambda: not served.control.topics.unconfirmed, "the reader is forgotten")
     assert served.http.post(path, json={"handled": 0}).json()["code"] == "D5011"
+
+
+def test_a_durable_reader_states_whether_it_confirms(served: Served) -> None:
+    refusal = problem(served.http.get("/v1/topics/chat/messages?durable=billing"))
+    assert refusal["field"] == "durable" and "confirm=1" in refusal["detail"] and "confirm=0" in refusal["detail"]
+    for query, headers in (
+        ("&confirm=0", {}),
+        ("&confirm=1", {}),
+        ("&resume=new", {}),
+        ("", {"accept": "text/event-stream"}),
+    ):
+        answer = served.http.get(f"/v1/topics/chat/messages?durable=billing{query}", headers=headers)
+        assert problem(answer)["code"] == "D4003"  # it gets as far as the missing realm
