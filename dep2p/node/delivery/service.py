@@ -28,6 +28,7 @@ from dep2p.node.delivery.log.message_log import MessageLog
 from dep2p.node.delivery.log.outcomes import DROPPED
 from dep2p.node.delivery.log.restore import restore_log
 from dep2p.node.delivery.log.topic_side import CaptureKeeper, TopicSide, UnaddressedCopies
+from dep2p.node.delivery.losses.lost_list import is_for_capture
 from dep2p.node.delivery.receipts import Receipt, Statuses, TopicPublish
 from dep2p.node.delivery.receiving.receiver import DeliveryInbound
 from dep2p.node.delivery.sending.sender import PeerSender
@@ -103,6 +104,16 @@ def _body_to_replay(message: LostMessage) -> bytes:
     return encode_topic_record(structs.replace(decode_topic_record(message.body), run=b""))
 
 
+def _with_predecessors(peer: PeerId | None, successors: Mapping[str, PeerId]) -> list[str | None]:
+    return [*(replaced for replaced, successor in successors.items() if successor == peer), peer]
+
+
+def _heir(message: LostMessage, successors: Mapping[str, PeerId]) -> PeerId:
+    """Return the receiver of a replay. What a replaced capture has missed goes from its own lane to all captures."""
+    successor = successors.get(message.peer)
+    return PeerId(message.peer) if successor is None or is_for_capture(message) else successor
+
+
 async def _warn_if_too_late(dropped: OutboxDrop) -> None:
     if await dropped.may_arrive():
         logger.warning(MAY_ARRIVE)
@@ -155,6 +166,10 @@ class DeliveryOfTopics(TopicSide, Protocol):
         """
         ...
 
+    def successors(self) -> Mapping[str, PeerId]:
+        """Return the member that has taken the place of each replaced one."""
+        ...
+
     def rooms(self) -> list[FillingRoom]:
         """Return all rooms of the outbox."""
         ...
@@ -176,9 +191,9 @@ class _DirectEntry(LogEntry):
 
 
 class _ReplayEntry(_DirectEntry):
-    """Appends a lost message to its original lane again, as a new message."""
+    """Appends a lost message again, as a new message, to the lane of ``peer`` that has the number of its own."""
 
-    def __init__(self, log: MessageLog, lost: LostMessage, unaddressed: UnaddressedCopies) -> None:
+    def __init__(self, log: MessageLog, lost: LostMessage, peer: PeerId, unaddressed: UnaddressedCopies) -> None:
         content = lost.head, lost.flags, _body_to_replay(lost)
         head, flags, body = as_record(*content) if lost.head and lost.topic else content
         receipt = Receipt(
@@ -188,7 +203,7 @@ class _ReplayEntry(_DirectEntry):
             trio.current_time(),
             is_restored=True,
             ttl_s=lost.ttl_ms / 1_000,
-            peer=PeerId(lost.peer),
+            peer=peer,
             name=lost.name,
             topic=lost.topic,
             lane=lost.number // LANE_SPAN,
@@ -555,7 +570,7 @@ class ReliableDelivery:
 
     def lost(self) -> list[OutboxItem]:
         """List the failed and expired messages that are still kept, in the order of their loss, with current ages."""
-        now_us = self.context.clock.unix_us(trio.current_time())
+        now_us, successors = self.context.clock.unix_us(trio.current_time()), self.topics.successors()
         return [
             OutboxItem(
                 id=message.id,
@@ -569,6 +584,7 @@ class ReliableDelivery:
                 last_error=message.reason,
                 may_have_been_taken=message.may_have_been_taken,
                 code=message.code,
+                successor=successors.get(message.peer),
                 ttl_s=message.ttl_ms / 1_000 or delivery_age_s(self.context.limits),
             )
             for message in self._lost.all()
@@ -583,19 +599,20 @@ class ReliableDelivery:
         A crash in the middle may leave a message that was accepted among the lost ones, too. Raises StoreError,
         StreamClosedError.
         """
-        replayed = 0
-        async with aclosing(self._lost.pages(message_id, peer)) as pages:
-            async for page in pages:
-                now_us = self.context.clock.unix_us(trio.current_time())
-                chosen = page if expired or message_id else [each for each in page if not each.is_late(now_us)]
-                await self._replay(chosen)
-                replayed += len(chosen)
+        replayed, successors = 0, self.topics.successors()
+        for its in _with_predecessors(peer, successors):
+            async with aclosing(self._lost.pages(message_id, its)) as pages:
+                async for page in pages:
+                    now_us = self.context.clock.unix_us(trio.current_time())
+                    chosen = page if expired or message_id else [each for each in page if not each.is_late(now_us)]
+                    await self._replay(chosen, successors)
+                    replayed += len(chosen)
         await trio.lowlevel.checkpoint()
         return replayed
 
-    async def _replay(self, page: list[LostMessage]) -> None:
+    async def _replay(self, page: list[LostMessage], successors: Mapping[str, PeerId]) -> None:
         """Append lost messages to the outbox again, remove them from the list of losses, and await their commits."""
-        entries = [_ReplayEntry(self.log, each, self.topics.unaddressed) for each in page]
+        entries = [_ReplayEntry(self.log, each, _heir(each, successors), self.topics.unaddressed) for each in page]
         firsts: dict[PeerSender, int] = {}
 
         def hand_over() -> None:
@@ -615,7 +632,7 @@ class ReliableDelivery:
 
     def forget_lost(self, message_id: str | None = None, *, peer: PeerId | None = None) -> int:
         """Forget one lost message, all lost messages for a peer, or all of them. Returns how many."""
-        return self._lost.forget(message_id, peer)
+        return sum(self._lost.forget(message_id, each) for each in _with_predecessors(peer, self.topics.successors()))
 
     def retry_now(self) -> None:
         """Try again now to reach every peer with waiting messages."""

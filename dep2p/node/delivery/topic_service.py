@@ -245,6 +245,10 @@ class DeliveryTopics:
         """Return how many messages wait until this node has learnt their readers."""
         return {"unasked": self._log.lane(self._rights.own, UNASKED_LANE).backlog}
 
+    def successors(self) -> Mapping[str, PeerId]:
+        """See `DeliveryOfTopics`."""
+        return self._known.successors()
+
     def rooms(self) -> list[FillingRoom]:
         """See `DeliveryOfTopics`."""
         return self.readers.eviction.rooms()

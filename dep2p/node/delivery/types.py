@@ -47,6 +47,8 @@ class OutboxItem:
     ttl_s: float = 0.0
     """The age at which a pending message expires; for a lost one, the time to live of a replay."""
     code: OutcomeCode = OutcomeCode.PENDING
+    successor: PeerId | None = None
+    """For a lost message, the member that has replaced its receiver, and gets its replay."""
 
 
 class DeadlyMessage(Struct, frozen=True):

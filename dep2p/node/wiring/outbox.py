@@ -146,6 +146,7 @@ def _summary(item: OutboxItem, realm: str) -> OutboxMessage:
         last_error=item.last_error,
         code=item.code.value,
         may_have_been_taken=item.may_have_been_taken,
+        successor=item.successor,
         backlog=item.backlog,
         ttl_s=item.ttl_s or None,
     )

@@ -30,16 +30,25 @@ _DISK_SHARE: Final = 1 / 16
 """The share of the outbox's room that lost messages may use. Otherwise a message that gives way would free nothing."""
 
 
+def is_for_capture(message: LostMessage) -> bool:
+    """Whether a capture of a lost message's receiver was to get it."""
+    if message.head:
+        return False
+    record = decode_topic_record(message.body)
+    if record.purpose is not CopyPurpose.READERS:
+        return record.purpose in (CopyPurpose.ALSO_CAPTURES, CopyPurpose.ONLY_CAPTURES)
+    return is_brought_to(decoded_chained_headers(record.headers), mark_of(message.peer))
+
+
 def _is_intended(message: LostMessage) -> bool:
     """Whether a message expired as its sender meant it to: within `PATIENCE_S`, and without a hole in a capture."""
     if message.state != DeliveryState.EXPIRED or message.ttl_ms > 1_000 * PATIENCE_S or not message.is_late(0):
         return False
-    if message.head:
+    # A member that has refused it as late has still given it to its capture.
+    was_refused = message.code is OutcomeCode.TOO_LATE and not message.head
+    if was_refused and decode_topic_record(message.body).purpose is CopyPurpose.READERS:
         return True
-    record = decode_topic_record(message.body)
-    if message.code is OutcomeCode.TOO_LATE or record.purpose is not CopyPurpose.READERS:
-        return record.purpose not in (CopyPurpose.ALSO_CAPTURES, CopyPurpose.ONLY_CAPTURES)
-    return not is_brought_to(decoded_chained_headers(record.headers), mark_of(message.peer))
+    return not is_for_capture(message)
 
 
 class LostList:

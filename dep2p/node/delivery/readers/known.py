@@ -231,6 +231,11 @@ class KnownReaders:
         found = Lineage(is_replaced(member), tuple(replaced[-PREDECESSORS_MAX:]))
         return NO_LINEAGE if found == NO_LINEAGE else found  # only the default itself is left out on the wire
 
+    def successors(self) -> dict[str, PeerId]:
+        """Return the member that has taken the place of each replaced one."""
+        peers = {*self.directory.members, *(each.peer for each in self._membership.members())}
+        return {replaced: peer for peer in sorted(peers) for replaced in self.lineage(peer).predecessors}
+
     def away_s(self, member: PeerId) -> int | None:
         """Return for how many seconds a member has been offline; None if it is online."""
         since_s = self.directory.get(member).away_since_s

@@ -141,3 +141,29 @@ async def test_a_clients_message_waits_for_the_successor_of_a_capture(fleet):
         await new.queues.of().create("history", {"capture": "a"})
         async with new.subscribe("a", since_s=WEEK_S) as history:
             assert await read(history, 30) == [b"0"]
+
+
+@pytest.mark.parametrize("choice", ["peer", "id", "all"])
+def test_a_replay_of_what_the_old_member_has_missed_reaches_its_successor(tmp_path, choice):
+    async def story(fleet):
+        await dead_display(fleet)
+        hub, commands = fleet.hub, []
+        await hub.publish_reliably("a", b"price", ttl_s=10)
+        await hub.send("display", "command", b"restock", reliable=True)
+        await trio.sleep(20)
+        await invite(fleet, "new", replaces="display")
+        async with fleet.running("new") as new, new.subscribe("a") as messages:
+
+            @new.on_notify("command")
+            async def obey(command: bytes) -> None:
+                commands.append(command)
+
+            await trio.sleep(30)
+            lost = hub.outbox.listing(failed=True).items
+            assert [each.successor for each in lost] == [new.peer_id] * 2
+            chosen = {"peer": [{"peer": "display"}], "id": [{"message_id": each.id} for each in lost], "all": [{}]}
+            assert sum([await hub.outbox.replay(**each, expired=True) for each in chosen[choice]]) == 2
+            assert [each for each in await read(messages) if isinstance(each, bytes)] == [b"price"]
+            assert commands == [b"restock"] and not hub.delivery().lost()
+
+    in_a_fleet(story)(tmp_path)
