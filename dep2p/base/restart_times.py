@@ -22,3 +22,5 @@ REST_S: Final = 3_600.0
 
 That lets someone notice and repair a service. Any longer, and the next program to subscribe would run old commands.
 """
+SUBSCRIBE_COMMAND: Final = "dep2p subscribe"
+"""The program's name under which that command keeps its seat."""

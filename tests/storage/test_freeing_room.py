@@ -4,6 +4,7 @@ import contextlib
 import os
 
 import pytest
+import trio
 
 from dep2p.errors import StoreFullError
 from dep2p.protocols.delivery.lost import LostMessage
@@ -19,6 +20,7 @@ from dep2p.protocols.queues.records import (
 )
 from dep2p.storage.delivery_store import DeliveryBatch, OutboxRow, SendWindowRow, SqliteDeliveryStore
 from dep2p.storage.sqlite.store import SqliteStore
+from tests.node.delivery.daemons import Readers, run_at_a_site
 from tests.storage.full_disk_setup import fill, small_disk
 
 pytestmark = pytest.mark.real
@@ -86,6 +88,36 @@ def test_a_crash_while_a_backlog_is_cleared_leaves_its_beginning(disk, monkeypat
         numbers = [row.number for row in store.load("r").rows]
     assert numbers == [*range(1, len(numbers) + 1)]
     assert 100 < len(numbers) < 2_000
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.long_except("24-2-500000")
+@pytest.mark.parametrize(("disk_mib", "times", "size_bytes"), [(24, 2, 500_000), (64, 10, 500_000)])
+def test_a_publisher_whose_subscribers_are_gone_accepts_many_times_its_disk(tmp_path, disk_mib, times, size_bytes):
+    small, body = tmp_path / "small", os.urandom(size_bytes)
+
+    async def story(site):
+        shop, *displays = (
+            await site.daemon({"node.data_dir": str(small / "shop")}),
+            await site.daemon(),
+            await site.daemon(),
+        )
+        async with shop.client() as author, Readers() as readers:
+            for each in displays:
+                await shop.connect(each)
+                async with each.client() as display:
+                    got = await readers.start(display.subscribe("news", keep_seat=True))
+                    await trio.sleep(5)
+                    await each.stop()
+                    got.stop()
+            for _ in "at first", "after a drop":
+                for number in range(times * (disk_mib << 20) // size_bytes):
+                    await author.publish_reliably("news", b"%d" % number + body)
+                assert await author.outbox.drop() > 0
+
+    small.mkdir()
+    with small_disk(small, disk_mib << 20):
+        run_at_a_site(story, tmp_path)
 
 
 _COUNT, _SIZE_BYTES = 3_000, 1_500

@@ -134,7 +134,7 @@ def _stored_log[C](log: FilterLog[C], *, is_empty: bool) -> StoredLog:
 def _stored_seat[C](seat: Seat[C], end: int) -> StoredSeat:
     is_lent = seat.state is SeatState.LENT
     buffered_end = min(end, max(seat.buffered_end, seat.given_end)) if seat.given_end else 0
-    rest = seat.rests_since_s, seat.was_brief and seat.state is SeatState.RESTING
+    rest = seat.rests_since_s, seat.was_brief and seat.state is SeatState.RESTING, seat.was_told
     return StoredSeat(seat.owner, seat.position.until(end), seat.gap, seat.serial, is_lent, buffered_end, *rest)
 
 

@@ -1,6 +1,6 @@
 """Remembers what programs have missed whose seats are gone, so that one that returns late is told. Pure."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Final
 
 from msgspec import Struct
@@ -24,6 +24,10 @@ class EndedSeat(Struct, array_like=True, eq=False):
     """See `Seat.was_brief`."""
     beside: tuple[str, ...] = ()
     """The `SeatOwner.process` of the other processes of its name that were reading when it ended."""
+    was_told: bool = False
+    """See `Seat.was_told`."""
+    left_s: float = 0.0
+    """When a brief run ended, on the `AgeClock`."""
 
 
 class LatePrograms:
@@ -71,7 +75,7 @@ class LatePrograms:
             each.missed += 1
         return bool(found)
 
-    def take_ended(self, name: str, owner: SeatOwner, *, is_alone: Callable[[], bool]) -> EndedSeat | None:
+    def take_ended(self, name: str, owner: SeatOwner, *, is_alone: bool) -> EndedSeat | None:
         """Remove and return the seat that a new subscription would have resumed.
 
         ``is_alone``: no other process of its name reads, so a changed command is a deploy, and not another worker.
@@ -83,7 +87,7 @@ class LatePrograms:
             return own if owner.keep_seat else None  # a process that subscribes again begins anew
         named = [each for each in named if owner.process not in each.beside]
         of_command = [each for each in named if each.owner.command == owner.command]
-        if (found := next(iter(of_command or (named if named and is_alone() else [])), None)) is not None:
+        if (found := next(iter(of_command or (named if is_alone else [])), None)) is not None:
             self._remove(found)
         return found
 

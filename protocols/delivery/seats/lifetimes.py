@@ -12,8 +12,8 @@
 | ``LENT`` | any | `RETURN_S` | ``DROP`` |
 | ``RESTING`` | any | `REST_S` | ``DROP`` |
 
-While another process of its name reads, a seat waits `RETURN_S` at most, and is dropped. That process would otherwise
-find the seat at its own next restart, and repeat all that it has handled since.
+While another process reads in its place (`Seat.may_succeed`), a seat waits `RETURN_S` at most, and is dropped. That
+process would otherwise find the seat at its own next restart, and repeat all that it has handled since.
 """
 
 import math
@@ -51,12 +51,12 @@ class SeatLifetimes[C]:
 
     def opened(self, seat: Seat[C], now: float) -> None:
         """Give the vacant seats of a program that is back a last minute, in which its other workers may return."""
-        seat.opened_s = now
+        seat.opened_s, seat.began_s = now, min(seat.began_s, now)
         for alike in seat.log.alike(SeatState.LENT):
             for lent in takewhile(lambda each: each.until_s > each.left_s + RETURN_S, reversed(alike.seats)):
                 self._keep_until(lent, max(now, lent.left_s + RETURN_S))
-        for alike in _of_program(seat, SeatState.LEFT, SeatState.RETURNING, SeatState.RESTING):
-            if alike.kept_until_s > now + RETURN_S:
+        for alike in seat.log.alike(SeatState.LEFT, SeatState.RETURNING, SeatState.RESTING):
+            if alike.kept_until_s > now + RETURN_S and seat.may_succeed(alike.last):
                 for each in [one for one in alike.seats if one.until_s > now + RETURN_S]:
                     self._keep_until(each, now + RETURN_S)
                 alike.kept_until_s = now + RETURN_S
@@ -81,14 +81,15 @@ class SeatLifetimes[C]:
         if not seat.owner.hands_over:
             return
         if seat.owner.keep_seat or now - seat.opened_s >= RETURN_S:
-            seat.deploy_until_s = now + DEPLOY_S
+            seat.deploy_until_s, seat.was_told = now + DEPLOY_S, False
         seat.was_brief = seat.deploy_until_s <= now
-        if reading := _of_program(seat, SeatState.TAKEN):
+        if reading := _in_place_of(seat, SeatState.TAKEN):
             # Workers start together, whereas a deploy starts the new process shortly before it stops the old one.
             since_s = max(seat.opened_s + RETURN_S, now - DEPLOY_S)
             seat.was_overlapped = any(each.last.opened_s >= since_s for each in reading)
             return
-        for each in (one for alike in _of_program(seat, SeatState.LEFT) for one in alike.seats):
+        succeeded = (alike for alike in seat.log.alike(SeatState.LEFT) if seat.may_succeed(alike.last))
+        for each in (one for alike in succeeded for one in alike.seats):
             if each.left_s >= seat.opened_s and each.deploy_until_s > each.until_s:
                 self._keep_until(each, each.deploy_until_s)
 
@@ -137,14 +138,13 @@ class SeatLifetimes[C]:
             return SeatEvent.LEAVE
         if seat.state in (SeatState.RESTING, SeatState.LENT) or seat.owner.is_script:
             return SeatEvent.DROP
-        others = _of_program(seat, SeatState.TAKEN, SeatState.CLOSING, SeatState.LEFT)
+        others = _in_place_of(seat, SeatState.TAKEN, SeatState.CLOSING, SeatState.LEFT)
         if any(each.last.until_s > now for each in others):
             return SeatEvent.DROP
         is_wanted = seat.owner.hands_over or seat.state is SeatState.RETURNING or self._table.unsettled_of(seat)
         return SeatEvent.REST if is_wanted else SeatEvent.DROP
 
 
-def _of_program[C](seat: Seat[C], *states: SeatState) -> list[AlikeSeats[C]]:
-    """Return the seats in these states that have the same filter and program name. Scripts have none in common."""
-    alike = [] if seat.owner.is_script else seat.log.alike(*states)
-    return [each for each in alike if each.first.owner.name == seat.owner.name and not each.first.owner.is_script]
+def _in_place_of[C](vacant: Seat[C], *states: SeatState) -> list[AlikeSeats[C]]:
+    """Return the seats in these states whose programs may read in the place of a vacant seat's."""
+    return [each for each in vacant.log.alike(*states) if each.last.may_succeed(vacant)]

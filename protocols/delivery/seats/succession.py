@@ -25,20 +25,35 @@ def take_seat[C](table: SeatTable[C], name: str, owner: SeatOwner, serial: int =
     choice = choose_seat(log, owner)
     earlier = [seat for each in choice.among or choice.copied for seat in each.alike.distinct()]
     seat = _seat_after(table, log, earlier, owner, serial)
+    seat.began_s = min((each.began_s for each in choice.among), default=math.inf)
     for each in choice.among:
         if not each.alike.is_level or (each.position, each.gap) != (seat.position, seat.gap):
             _level(each.alike, seat.position, seat.gap)
-    for each in choice.copied:
-        each.alike.copied_for.add(owner.name)
+    if _may_be_last_heir(choice.copied, owner):
+        for each in choice.copied:
+            each.alike.copied_for.add(owner.name)
+    else:
+        seat.began_s = -math.inf  # so it reads in the place of none of them
     _use_up_one(table, choice.among, owner)
     if choice.replaced is not None:
         table.drop(choice.replaced)
     return seat
 
 
+def _may_be_last_heir[C](copied: list[Seat[C]], heir: SeatOwner) -> bool:
+    """Count a new command among the heirs of its namesakes, and return whether each of these can now have one.
+
+    Two ``main.py`` may be deployed to new directories together. The first one back must not end the wait for the other.
+    """
+    waiting = [each for each in copied if each.owner.name == heir.name and heir.name not in each.alike.copied_for]
+    for each in waiting:
+        each.alike.heirs.add(heir.command)
+    return len({one for each in waiting for one in each.alike.heirs}) >= len({each.owner.command for each in waiting})
+
+
 def _reconnect[C](table: SeatTable[C], own: Seat[C]) -> Seat[C]:
     seat = _seat_after(table, own.log, [own], own.owner, own.serial)
-    seat.buffered_end = own.buffered_end
+    seat.buffered_end, seat.began_s = own.buffered_end, own.began_s
     if (heir := own.lent_to) is not None and heir != own.owner:
         # The borrower was not this process's successor after all, so it counts as that of another, if there is one.
         among = choose_seat(own.log, heir).among
@@ -63,6 +78,7 @@ def _seat_after[C](
     seat.began_era = min((each.began_era for each in earlier), default=math.inf)
     seat.ended_era = math.inf
     seat.deploy_until_s = max((each.deploy_until_s for each in earlier), default=-math.inf)
+    seat.was_told = any(each.was_told for each in earlier)
     log.is_passed_by = False
     table.disk.log_changed(log)
     return seat

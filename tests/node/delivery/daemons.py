@@ -57,8 +57,12 @@ class StoringDaemon:
     async def connect(self, other):
         await self.control.node.connect(other.host.addr)
 
+    @property
+    def newest_link(self):
+        return self._pipes[-1]
+
     def cut_newest_link(self):
-        self._pipes[-1].close()
+        self.newest_link.close()
 
     def client(self, **bounds):
         """Return the client of a new process."""
@@ -101,6 +105,12 @@ class DaemonSite:
         await peer.connect(home)
         await trio.sleep(5)
         return home, peer
+
+
+def process(daemon, script, directory="here"):
+    """Return the client of a new process of a script."""
+    with patch("sys.argv", [script]), patch("dep2p.client.transport._command_marks", return_value=directory):
+        return daemon.client(reconnect_s=0)
 
 
 def run_at_a_site(story, root):

@@ -32,6 +32,10 @@ _TOPICS_MAX: Final = 256
 _CAUSES: Final = {
     "messages_dropped_slow_program": "the outbox could not keep the backlog of a slow subscription",
     "messages_missed_at_restart": "their program missed them at a restart, for example by coming back too late",
+    "messages_missed_without_seat": (
+        "their program came back late or under a new name, or its last run had ended like a script's: the log names "
+        "the topic. Give it a durable name, or pass keep_seat=True in a service and keep_seat=False in a script"
+    ),
     "messages_expired_in_seat": "they had expired when their program subscribed again",
     "messages_dropped_program_gone": "their program did not subscribe again after this node's start",
     "messages_dropped_site_gone": "their worker was at an MQTT site that has left, or did not return",

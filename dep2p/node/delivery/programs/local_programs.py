@@ -7,6 +7,7 @@ from dep2p.node.delivery.arrival import Arrival
 from dep2p.node.delivery.log.message_log import MessageLog
 from dep2p.node.delivery.programs.ended_scripts import EndedScripts
 from dep2p.node.delivery.programs.endings import ProgramEndings
+from dep2p.node.delivery.programs.failed_here import FailedHere
 from dep2p.node.delivery.programs.filters import ProgramFilters
 from dep2p.node.delivery.programs.gaps import ProgramGaps
 from dep2p.node.delivery.programs.intake import ProgramIntake
@@ -28,7 +29,7 @@ class LocalPrograms:
         self.states: MessageStates = MessageStates(context, store.table)
         scripts = EndedScripts(context, self.states, lambda arrival: self.endings.end_leftover(arrival))
         verdicts = self._verdicts = ProgramVerdicts(self.states, store, scripts, pubsub.logged, resend)
-        self.seats: ProgramSeats = ProgramSeats(context, pubsub, store, verdicts, scripts)
+        self.seats: ProgramSeats = ProgramSeats(context, pubsub, store, verdicts, scripts, FailedHere(log))
         self.filters: ProgramFilters = ProgramFilters(context, verdicts.on_filter_gone)
         self.gaps: ProgramGaps = ProgramGaps(self.seats, self.filters, pubsub.logged)
         self.endings: ProgramEndings = ProgramEndings(self.seats, self.filters, pubsub)

@@ -2,7 +2,7 @@
 
 | A message is | From when | A copy that arrives |
 |---|---|---|
-| *new* | no program has it, or its rejection is reported | is delivered |
+| *new* | no program has it, or it comes as a replay | is delivered |
 | *held* | a subscription or a worker gets it | waits for the verdict |
 | *decided* | the first program handles or rejects it | gets the same verdict |
 
@@ -91,6 +91,8 @@ class MessageStates:
         self._workers: dict[bytes, int] = {}
         """How many workers hold each message that its author did not assign as a job. Workers have no seats."""
         self._verdicts = _Verdicts()
+        self._listed: dict[bytes, bool] = {}
+        """The latest messages that are listed as failed, each with whether that is at this node, or at its sender."""
         self._awaited: dict[bytes, list[Arrival]] = {}
         self.origins: dict[bytes, object] = {}
         """By message id, the local topic handle that has published the message, and must not get it back."""
@@ -186,6 +188,20 @@ class MessageStates:
             for arrival in arrivals:
                 verdict.answer(arrival)
 
-    def forget_verdict(self, message_id: bytes) -> None:
-        """Make a message new whose rejection its sender has heard, so that a replay is delivered."""
-        self._verdicts.remove(message_id)
+    def note_listed(self, message_id: bytes, *, is_here: bool) -> bool:
+        """Record that a message is listed as failed, here or at its sender. Returns False if it was already."""
+        if message_id in self._listed:
+            return False
+        self._listed[message_id] = is_here
+        if len(self._listed) > _REMEMBERED_MAX:
+            self._listed = dict(islice(self._listed.items(), _REMEMBERED_MAX // 16, None))
+        return True
+
+    def renew_if_replayed(self, arrival: Arrival) -> None:
+        """Make a listed message new if this copy is its replay, whatever other programs have done with it since."""
+        is_here = self._listed.get(message_id := arrival.message.id)
+        if is_here is not None and (arrival.is_for_programs or not is_here):
+            del self._listed[message_id]
+            self._verdicts.remove(message_id)
+            if not self._table.is_unsettled(message_id):
+                self._table.close_message(message_id)

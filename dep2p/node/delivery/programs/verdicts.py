@@ -8,6 +8,7 @@
 | is the last to hold it, and ends without finishing it | unsubscribed: resend it, with all later ones |
 
 The first three are *verdicts*, and final. Only a message's first verdict counts, until its author replays it.
+A handler that fails after that verdict lists the message at this node (failed_here.py).
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -122,11 +123,11 @@ class ProgramVerdicts:
             self._allow_replay(message_id)
 
     def _allow_replay(self, message_id: bytes) -> None:
-        """Forget that a message was rejected, so that programs get it again if its author replays it.
+        """Record that a message's sender lists it, so that programs get it again if its author replays it.
 
         A mere retry has the same number in its lane, so the receive window still answers it with the rejection.
         """
-        self.states.forget_verdict(message_id)
+        self.states.note_listed(message_id, is_here=False)
         self._report_unread(message_id)
 
     # Messages without a verdict

@@ -40,7 +40,7 @@ def test_only_the_next_process_of_a_script_takes_its_seat(tmp_path, first, secon
             await trio.sleep(pause_s)
             async with program(fleet.hub, *second) as messages:
                 assert await read(messages, 5) == expected
-        assert not fleet.hub.losses.unacknowledged
+        assert [each.count for each in fleet.hub.losses.unacknowledged] == [len(SENT)] * (pause_s == 70)
 
     in_a_fleet(story)(tmp_path)
 
