@@ -2,6 +2,7 @@
 
 import ast
 import contextlib
+import gc
 import importlib
 import math
 import re
@@ -151,6 +152,8 @@ def costly_input(regex, methods):
         (before, each) for before, body in loops for each in (body, before + body, before[-2:] + body, before[-1:])
     }
     earlier = signal.signal(signal.SIGVTALRM, _give_up)
+    was_collecting = gc.isenabled()
+    gc.disable()  # a collection would count as the match's time, and its callbacks would swallow `_TooSlow`
     try:
         for before, body in sorted(each for each in pumps if each[1]):
             texts = (before + body * (length // len(body)) + "\0\n\0" for length in (_SHORT, _LONG))
@@ -158,9 +161,11 @@ def costly_input(regex, methods):
             if (short_s := _cpu_s(run, short, _BUDGET_MAX_S)) < _HARMLESS_S:
                 continue
             budget_s = min(_BUDGET_MAX_S, max(_BUDGET_MIN_S, _RATIO_MAX * short_s))
-            if all(_cpu_s(run, long, budget_s) == math.inf for _ in range(2)):  # a collection may have come between
+            if all(_cpu_s(run, long, budget_s) == math.inf for _ in range(2)):
                 return f"{before!r} + {body!r} * n"
     finally:
         signal.setitimer(signal.ITIMER_VIRTUAL, 0)
         signal.signal(signal.SIGVTALRM, earlier)
+        if was_collecting:
+            gc.enable()
     return None

@@ -126,6 +126,7 @@ ROUTES = {
 
 LINK_OPERATIONS = {
     **dict.fromkeys(("request", "request_any", "notify", "send"), "request"),
+    "clock": ANYONE,
     "reply": "serve?",
     "publish": "publish",
     "publish_batch": "publish",
