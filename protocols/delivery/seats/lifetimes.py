@@ -14,6 +14,7 @@
 
 While another process reads in its place (`Seat.may_succeed`), a seat waits `RETURN_S` at most, and is dropped. That
 process would otherwise find the seat at its own next restart, and repeat all that it has handled since.
+After a longer overlap (`Seat.has_overlapped`), it waits for its whole time, and is then dropped too.
 """
 
 import math
@@ -140,6 +141,10 @@ class SeatLifetimes[C]:
             return SeatEvent.DROP
         others = _in_place_of(seat, SeatState.TAKEN, SeatState.CLOSING, SeatState.LEFT)
         if any(each.last.until_s > now for each in others):
+            return SeatEvent.DROP
+        reading = seat.log.alike(SeatState.TAKEN) if seat.state is SeatState.LEFT and seat.owner.hands_over else []
+        if any(each.last.has_overlapped(seat) for each in reading):
+            seat.was_overlapped = True
             return SeatEvent.DROP
         is_wanted = seat.owner.hands_over or seat.state is SeatState.RETURNING or self._table.unsettled_of(seat)
         return SeatEvent.REST if is_wanted else SeatEvent.DROP

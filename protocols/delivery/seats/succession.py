@@ -26,6 +26,7 @@ def take_seat[C](table: SeatTable[C], name: str, owner: SeatOwner, serial: int =
     earlier = [seat for each in choice.among or choice.copied for seat in each.alike.distinct()]
     seat = _seat_after(table, log, earlier, owner, serial)
     seat.began_s = min((each.began_s for each in choice.among), default=math.inf)
+    seat.is_heir = bool(choice.copied) or any(each.is_heir for each in choice.among)
     for each in choice.among:
         if not each.alike.is_level or (each.position, each.gap) != (seat.position, seat.gap):
             _level(each.alike, seat.position, seat.gap)
@@ -53,7 +54,7 @@ def _may_be_last_heir[C](copied: list[Seat[C]], heir: SeatOwner) -> bool:
 
 def _reconnect[C](table: SeatTable[C], own: Seat[C]) -> Seat[C]:
     seat = _seat_after(table, own.log, [own], own.owner, own.serial)
-    seat.buffered_end, seat.began_s = own.buffered_end, own.began_s
+    seat.buffered_end, seat.began_s, seat.is_heir = own.buffered_end, own.began_s, own.is_heir
     if (heir := own.lent_to) is not None and heir != own.owner:
         # The borrower was not this process's successor after all, so it counts as that of another, if there is one.
         among = choose_seat(own.log, heir).among

@@ -189,8 +189,8 @@ class MessageStates:
                 verdict.answer(arrival)
 
     def note_listed(self, message_id: bytes, *, is_here: bool) -> bool:
-        """Record that a message is listed as failed, here or at its sender. Returns False if it was already."""
-        if message_id in self._listed:
+        """Record that a message is listed as failed, here or at its sender. Returns False for a second listing here."""
+        if is_here and message_id in self._listed:
             return False
         self._listed[message_id] = is_here
         if len(self._listed) > _REMEMBERED_MAX:
@@ -200,7 +200,8 @@ class MessageStates:
     def renew_if_replayed(self, arrival: Arrival) -> None:
         """Make a listed message new if this copy is its replay, whatever other programs have done with it since."""
         is_here = self._listed.get(message_id := arrival.message.id)
-        if is_here is not None and (arrival.is_for_programs or not is_here):
+        # A device's message comes through the same lane for the first time, and quick handlers may be done by then.
+        if is_here is not None and (not is_here or (arrival.is_for_programs and not arrival.is_from_client)):
             del self._listed[message_id]
             self._verdicts.remove(message_id)
             if not self._table.is_unsettled(message_id):

@@ -6,7 +6,9 @@ import pytest
 import trio
 
 from dep2p import DeliveryFailedError, Lagged, OutcomeCode
+from tests.daemon.mqtt.world import RawClient, connect_packet, packet, string
 from tests.node.delivery.daemons import Readers, at_a_site, process, run_at_a_site, send
+from tests.simulation.deadlines.door import play_door
 
 ORDERS = [b"1", b"2", b"3"]
 
@@ -67,6 +69,43 @@ def test_a_namesake_does_not_cut_a_deploy_short(tmp_path, restarts):
             await send(author, *ORDERS)
             await trio.sleep(100)
             assert await run(home, "main.py", 5, "billing 2") == ORDERS
+            nursery.cancel_scope.cancel()
+
+    run_at_a_site(story, tmp_path)
+
+
+@pytest.mark.parametrize("third", ["green", "blue"])
+def test_a_deploy_that_overlaps_for_minutes_is_no_loss_at_the_next_one(tmp_path, third):
+    async def story(site):
+        home, peer = await site.pair()
+        async with peer.client() as author, trio.open_nursery() as nursery:
+            nursery.start_soon(run, home, "main.py", 190, "blue")
+            await trio.sleep(70)
+            nursery.start_soon(run, home, "main.py", 600, "red")
+            await trio.sleep(130)
+            await send(author, *ORDERS)
+            await trio.sleep(320)
+            assert await run(home, "main.py", 5, third) == []
+            assert not losses_of(home)
+            nursery.cancel_scope.cancel()
+
+    run_at_a_site(story, tmp_path)
+
+
+def test_a_namesake_that_has_just_moved_does_not_hide_a_long_stop(tmp_path):
+    async def story(site):
+        home, peer = await site.pair()
+
+        async def mailer():
+            await run(home, "main.py", 70, "mailer 1")
+            await run(home, "main.py", 600, "mailer 2")
+
+        async with peer.client() as author, trio.open_nursery() as nursery:
+            nursery.start_soon(mailer)
+            await run(home, "main.py", 190, "billing")
+            await send(author, *ORDERS)
+            await trio.sleep(320)
+            assert await run(home, "main.py", 5, "billing") == [Lagged(3)]
             nursery.cancel_scope.cancel()
 
     run_at_a_site(story, tmp_path)
@@ -245,3 +284,28 @@ async def test_a_failure_on_a_stored_backlog_is_listed(site):
             billing.on_message("news")(fail)
             await trio.sleep(5)
             assert len((await billing.outbox.listing(failed=True)).items) == 3
+
+
+def test_a_failure_on_a_devices_message_beside_a_logger_repeats_it_only_at_a_replay():
+    logged = []
+
+    async def log(message):
+        logged.append(message.body)
+
+    async def fail(_message):
+        await trio.sleep(0.001)  # after the logger, and before the node has stored the message for its programs
+        raise OSError("the database is down")
+
+    async def day(run, _office, door):
+        door.on_message("news")(log)
+        door.on_message(">")(fail)
+        await trio.sleep(5)
+        device = RawClient(await run.world.mqtt_stream(0), 5)
+        await device.send(connect_packet("device", version=5) + packet(0x32, string("news") + b"\0\1\0order"))
+        await trio.sleep(10)
+        assert (logged, (await door.outbox.listing(failed=True)).lost) == ([b"order"], 1)
+        await door.outbox.replay()
+        await trio.sleep(10)
+        assert logged == [b"order"] * 2
+
+    play_door(day, options=("hub-listeners",))
