@@ -29,7 +29,7 @@ lazy from dep2p.node.delivery.service import ReliableDelivery
 lazy from dep2p.node.queues.access import require_host, rights_name
 lazy from dep2p.node.queues.following.locator import ChannelLocator
 lazy from dep2p.node.wiring.queue_copies import QueueCopies
-lazy from dep2p.protocols.queues.attributes import with_deadline, with_dedup_id
+lazy from dep2p.protocols.queues.attributes import decode_attributes, with_deadline, with_dedup_id
 lazy from dep2p.protocols.queues.queue import Queue
 lazy from dep2p.protocols.queues.wire.frames import WireMessage
 
@@ -246,8 +246,12 @@ class QueueNames:
     # Publishes that wait in the outbox
 
     async def send(self, host: PeerId, name: str, message: "WireMessage", ttl_s: float | None) -> Receipt:
-        """Put a publish into the outbox, as a reliable message to the queue's host."""
+        """Put a publish into the outbox, as a reliable message to the queue's host. Raises ``ValueError``."""
         require_host(self._membership.rights, host, name)
+        if ttl_s is not None and 0 < ttl_s <= decode_attributes(message.attributes).delay_ms / 1_000:
+            raise ValueError(
+                "the job could never run, since its delay outlasts its time to live: raise that, or leave it out"
+            )
         # A host that crashes before it acknowledges gets the message again.
         attributes, body = with_dedup_id(message.attributes, entropy.token_hex(12)), message.body
         (sealed,) = self._queues.service().sealing.outgoing(name, [WireMessage(attributes, body)])

@@ -176,8 +176,8 @@ class NodeQueues(LocalQueues):
     ) -> Receipt:
         """Publish to a realm's queue through the outbox of reliable messages, so that its host may be away.
 
-        Returns once the message is in the outbox; the receipt says when the queue has it. It waits at most ``ttl_s``,
-        and a ``delay_s`` counts from its arrival. Without ``host``, raises as :meth:`find`.
+        Returns once the message is in the outbox; the receipt says when the queue has it. No worker begins it after
+        ``ttl_s``, and a ``delay_s`` counts from its arrival. Without ``host``, raises as :meth:`find`.
         """
         data = encode_with_options(body, options)
         return await self.send_encoded(name, WireMessage(encode_options(**options), data), host, realm, ttl_s)

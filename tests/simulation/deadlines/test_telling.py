@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 import trio
 
-from dep2p import DeliveryExpiredError, HandlerError, HistoryGap, Lagged, RetryMessage
+from dep2p import DeliveryExpiredError, Dep2pError, HandlerError, HistoryGap, Lagged, RetryMessage
 from dep2p.protocols.delivery.outcome_codes import TOO_LATE
 from tests.daemon.mqtt.world import packet
 from tests.simulation.deadlines.door import TTL_S, play_door
@@ -260,6 +260,17 @@ def test_a_worker_leaves_a_dead_letter_of_a_late_job_which_runs_when_it_is_repla
 
     runs = []
     assert play_door(remembered).receipt == "good"
+
+
+def test_a_job_whose_delay_outlasts_its_time_to_live_is_refused():
+    async def day(run, office, door):
+        queues = office.queues.of()
+        await queues.create("jobs")
+        with pytest.raises(Dep2pError, match="could never run"):
+            await queues.send("jobs", b"open", ttl_s=60, delay_s=60)
+        await (await queues.send("jobs", b"open", ttl_s=60, delay_s=50)).wait()
+
+    play_door(day)
 
 
 def test_a_loop_with_a_count_gets_another_job_for_a_late_one():
