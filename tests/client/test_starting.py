@@ -145,3 +145,14 @@ async def test_a_command_expires_while_it_waits_for_its_daemon(site):
         nursery.start_soon(reachable_after, home, 30)
         with pytest.raises(DeliveryExpiredError, match="was not sent"):
             await client.send(peer.control.node.peer_id, "drawer", b"open", reliable=True, ttl_s=10)
+
+
+@at_a_site
+async def test_a_job_expires_while_it_waits_for_its_daemon(site):
+    home = await site.daemon()
+    await home.control.node.queues.of("team").create("jobs")
+    home.is_reachable = False
+    async with home.client(startup_wait_s=60) as client, trio.open_nursery() as nursery:
+        nursery.start_soon(reachable_after, home, 30)
+        with pytest.raises(DeliveryExpiredError, match="was not sent"):
+            await client.queues.send("jobs", b"open", ttl_s=10)
