@@ -17,7 +17,8 @@ DELIVERY_ROWS: Final = (
         "D5402",
         "a reliable message has expired",
         "It was not acknowledged within its time to live; the receiver or its program was offline or too slow.",
-        "Resend it with `dep2p outbox replay`. For more time, use --ttl or delivery_age_max_s in [limits].",
+        "If it may still run, find it with `dep2p outbox ls --failed`, and resend it with `dep2p outbox replay ID`. "
+        "For more time, use --ttl or delivery_age_max_s in [limits].",
         504,
         EXIT_FAILED,
     ),
