@@ -92,7 +92,7 @@ class DroppedSeats:
 
     def tell_newcomers(self, vacant: _Seat) -> None:
         """Tell the services that began after a seat's program had stopped, now that this has not come back."""
-        if not vacant.newcomers:
+        if not vacant.newcomers or vacant.has_successor:
             return
         since_s = trio.current_time() - RETURN_S
         for alike in vacant.log.alike(SeatState.TAKEN, SeatState.LEFT, SeatState.RESTING):

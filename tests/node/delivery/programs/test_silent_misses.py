@@ -143,6 +143,17 @@ async def test_a_new_service_gets_no_gap_from_one_that_returns(home, author):
 
 
 @beside_a_logger
+async def test_a_new_service_gets_no_gap_from_one_that_returns_in_a_new_directory(home, author):
+    await run(home, "billing.py", 70, "v1")
+    await send(author, *ORDERS)
+    async with process(home, "mailer.py") as mailer, Readers() as readers:
+        got = await readers.start(mailer.subscribe("news"))
+        await trio.sleep(20)
+        assert await run(home, "billing.py", 400, "v2") == ORDERS
+    assert got == [] and not losses_of(home)
+
+
+@beside_a_logger
 async def test_a_script_gets_no_gap_from_a_stopped_service(home, author):
     await run(home, "billing.py", 70)
     await send(author, *ORDERS)
