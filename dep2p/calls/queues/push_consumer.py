@@ -118,7 +118,6 @@ class BasePushConsumer(ABC):
         self._core: PushCore | None = None
         self._group: TaskGroup | None = None
         self._attempt_limit: AttemptLimit | None = None
-        self._is_distributed = False
         self._patient_age_s = math.inf
         self._timer = Timer(library)
         self._quiet = library.waiting_tasks()
@@ -268,7 +267,6 @@ class BasePushConsumer(ABC):
             # A crash would use up the only attempt of each prefetched message.
             self.settings = replace(self.settings, cache_items=self.settings.concurrency)
         settings = self.settings
-        self._is_distributed = bool(info.shards)
         prefetch = None if settings.cache_items else Prefetch(settings.concurrency, settings.items_max)
         has_own_attempts = settings.mode == "fifo" and settings.max_attempts is not None
         limits = channel_limits(info, self.channel)
@@ -284,6 +282,7 @@ class BasePushConsumer(ABC):
             backoff=settings.retry or patient or _QUICK_RETRY,
             prefetch=prefetch,
         )
+        self._core.is_distributed = bool(info.shards)
         self._core.held_max_s = info.options.msg_timeout_max_s
         if self._core.is_fifo and settings.max_attempts is None:
             self._attempt_limit = AttemptLimit(self._library, describe, self.channel, self._core.attempts_max)
@@ -326,7 +325,8 @@ class BasePushConsumer(ABC):
 
     def _shard_of(self, entry: ProcessQueueEntry) -> int:
         """Return the shard to which a message's result goes."""
-        return entry.partition if self._is_distributed else 0
+        assert self._core is not None
+        return self._core.shard_of(entry.partition)
 
     def _note_cancelled(self, entry: ProcessQueueEntry, message_id: str, now: float) -> None:
         """Log a handler that was cancelled, if that was because its message's time is over."""

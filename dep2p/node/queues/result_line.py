@@ -19,7 +19,9 @@ from dep2p.protocols.queues.jobs import RESULT_BYTES_MAX, JobValue, is_large
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle, Settled
 
 _FLIGHT_S: Final = 1.5
-"""How long the results that are on their way should take."""
+"""How long the results that are on their way should take, beyond the round trip."""
+_ROUND_TRIP_MAX_S: Final = 3.0
+"""Of the quickest flight, so much may be distance. If it was a hiccup instead, later flights must not take as long."""
 _WINDOW_MIN: Final = 8_192
 _WINDOW_MAX: Final = RESULT_BYTES_MAX + _WINDOW_MIN
 """No more, since a link can become thin at any moment."""
@@ -44,6 +46,7 @@ class ResultLine:
         self._turn = trio.StrictFIFOLock()
         self._landed = trio.lowlevel.ParkingLot()
         self._window = _WINDOW_MIN
+        self._quickest_s = math.inf
         self._flying = 0
         """The bytes of values that the broker has not confirmed yet."""
         self._renew_at: dict[_Key, float] = {}
@@ -124,6 +127,9 @@ class ResultLine:
         answer.touched.extend(each for each in settled.touched if each[:2] in keys)
 
     def _adapt(self, took_s: float, *, was_full: bool) -> None:
+        self._quickest_s = min(self._quickest_s, took_s)
+        if self.takes_pieces:  # otherwise no flight may have been small enough to show the round trip
+            took_s -= min(self._quickest_s, _ROUND_TRIP_MAX_S)
         if was_full or took_s > _FLIGHT_S:  # a small flight that was quick says nothing about a larger one
             factor = _FLIGHT_S / max(took_s, _FLIGHT_S / _GROWTH_MAX)
             self._window = max(_WINDOW_MIN, min(_WINDOW_MAX, int(self._window * factor)))

@@ -4,6 +4,7 @@ Quick handlers need messages in reserve, or they wait for the broker's commits. 
 jobs from idle workers, and puts them ahead of urgent ones.
 """
 
+import math
 from typing import Final
 
 STALL_S: Final = 1.0
@@ -13,6 +14,8 @@ _RESERVE_S: Final = 0.5
 _WEIGHT: Final = 0.25
 """The share of the latest handler in the mean duration."""
 _SHORTEST_S: Final = 1e-6
+_GROWTH_ITEMS: Final = 3
+"""What one confirmed result may add to the window. The first results do not show yet whether their link is thin."""
 
 
 class Prefetch:
@@ -22,6 +25,7 @@ class Prefetch:
         self._least = min(least, most)
         self._most = most
         self._mean_s: float | None = None
+        self._round_trip_s = math.inf
         self.window: int = self._least
         """The messages to hold, in handlers or in reserve."""
 
@@ -31,6 +35,15 @@ class Prefetch:
         self._mean_s = before_s + _WEIGHT * (duration_s - before_s)
         rounds = int(_RESERVE_S / (self._mean_s + _SHORTEST_S))
         self.window = min(self._most, self._least * (1 + rounds))
+
+    def confirmed(self, duration_s: float, waited_s: float) -> None:
+        """Do as `handled` for a result that has waited for its confirmation.
+
+        Its wait behind other results counts as work. The round trip does not, since only a reserve can bridge that.
+        """
+        before, self._round_trip_s = self.window, min(self._round_trip_s, waited_s)
+        self.handled(duration_s + waited_s - self._round_trip_s)
+        self.window = min(self.window, before + _GROWTH_ITEMS)
 
     def stalled(self) -> None:
         """Keep no reserve until handlers end quickly again."""

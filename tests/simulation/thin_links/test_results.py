@@ -7,6 +7,7 @@ import trio
 
 from dep2p.node.queues.remote import consumer
 from dep2p.testing import MemoryNetwork, open_nodes, run_seeded
+from tests.node.queues.distributed.distributed_setup import key_at
 from tests.simulation.thin_links.team import in_team, photo, within
 
 
@@ -99,3 +100,45 @@ def test_a_node_begins_no_job_while_a_megabyte_waits_for_its_link():
                     assert len([job.result() async for job in batch]) == len(runs) == 12
 
     run_seeded(main, seed=1)
+
+
+@pytest.mark.parametrize(("latency_s", "size_bytes", "count", "limit_s"), [(0.3, 1_000, 600, 10), (1, 100_000, 10, 40)])
+def test_a_far_worker_does_not_take_the_round_trip_for_a_thin_link(latency_s, size_bytes, count, limit_s):
+    async def main():
+        network = MemoryNetwork()
+        async with open_nodes(2, network=network) as (broker, worker):
+            jobs = await broker.queues.of().create("jobs")
+            async with worker.queues.of().consumer("jobs", "workers", rendering([], size_bytes)):
+                network.latency_s = latency_s
+                with trio.fail_after(limit_s):
+                    assert await jobs.map(range(count)) == [photo(each, size_bytes) for each in range(count)]
+
+    run_seeded(main, seed=1)
+
+
+@in_team
+async def test_a_worker_on_a_thin_link_leaves_the_jobs_to_a_quicker_one(team):
+    jobs, afar = await site_with_jobs(team, 64)
+    async with afar.consumer("workers", rendering(runs := [], 4_000), concurrency=2), jobs.submit_many(range(200)):
+        await trio.sleep(10)
+        assert 10 < len(runs) < 30  # the link has carried 20
+
+
+@pytest.mark.parametrize("mode", ["normal", "fifo"])
+@in_team
+async def test_the_results_for_a_silent_shard_stop_no_job_of_another(team, mode):
+    hub, silent, site = [await team.add() for _ in range(3)]
+    jobs = await hub.queues.of().create("jobs", nodes=[team.ids[hub], team.ids[silent]])
+    route = await hub.queues.of().route("jobs")
+    near, far = (key_at(route, team.ids[each])[0] for each in (hub, silent))
+    render = rendering(runs := [], 1_048_571, lambda _number: 2)
+    async with site.queues.at(team.ids[hub]).consumer("jobs", "workers", render, mode=mode):
+        async with jobs.submit_many([0], key=far) as waiting:
+            await within(10, lambda: runs)
+            team.partition(team.ids[silent], team.ids[site])
+            await trio.sleep(3)
+            with trio.fail_after(8):
+                assert await jobs.map([1], key=near) == [photo(1, 1_048_571)]
+            team.heal()
+            assert [job.result() async for job in waiting] == [photo(0, 1_048_571)]
+    assert runs == [0, 1]
