@@ -106,7 +106,8 @@ class EarlierFiles:
             raise Declined(
                 FileVerdictCode.EXISTS,
                 f"another member has sent a different file named {name}, which the receiving program has not read yet"
-                + ("" if prefix else ": --by-sender (by_sender=True) there gives each member its own directory"),
+                + ("" if prefix else ": --by-sender (by_sender=True) there gives each member its own directory")
+                + ". If that program does not read its loop, move the file out of its inbox",
             )
 
     def has_content(self, place: InboxPlace, sha256: bytes, sent: FileOrigin, *, takes_time: bool) -> bool:

@@ -65,6 +65,24 @@ async def test_the_unread_file_of_an_earlier_run_is_not_replaced_either(nodes, a
 
 
 @BOTH_WAYS
+async def test_the_refusal_names_the_remedy_for_a_worker_that_has_crashed_and_reads_no_loop(
+    nodes, autojump_clock, path
+):
+    async with nodes() as world:
+        with pytest.raises(KeyError):
+            async with receiving(world):
+                await send(world, "ann", path, b"ann's")
+                raise KeyError
+        async with receiving(world):
+            with pytest.raises(FileTransferError, match="move the file out of its inbox"):
+                await send(world, "hub", path, b"hub's")
+            (world.folder / "desk" / path).unlink()
+            for content in (b"hub's", b"hub's next"):
+                await send(world, "hub", path, content)
+                assert (world.folder / "desk" / path).read_bytes() == content
+
+
+@BOTH_WAYS
 async def test_of_two_members_files_at_once_one_is_refused(nodes, autojump_clock, path):
     async def attempt(member):
         try:
