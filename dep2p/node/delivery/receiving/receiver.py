@@ -6,7 +6,8 @@ from typing import Final
 from dep2p.host.interface import ByteStream
 from dep2p.node.delivery.arrival import ArrivalReader
 from dep2p.node.delivery.context import DeliveryContext
-from dep2p.node.delivery.receiving.receive_link import ReceiveLink, Wanted
+from dep2p.node.delivery.receiving.inbound_link import Wanted
+from dep2p.node.delivery.receiving.receive_link import ReceiveLink
 from dep2p.node.delivery.receiving.windows import SenderWindows
 from dep2p.node.realm.links.pull_link import SessionLink
 from dep2p.protocols.delivery.lanes import LINKS_MAX, lane_key

@@ -117,7 +117,7 @@ async def test_a_sender_that_reads_nothing_costs_bounded_memory_and_goes_on_when
                 before = raw.stream.unsent_bytes
                 await trio.sleep(0.5)
         assert raw.stream.unsent_bytes > 1_000_000, "it takes whatever comes"
-        unreported = receiving._handled  # pyright: ignore[reportPrivateUsage]
+        unreported = receiving.acks.handled
         assert len(unreported) <= 10_000
         assert receiving.link.out.items <= 2_000
         raw.stream.resume_receiving()
