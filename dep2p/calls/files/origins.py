@@ -14,6 +14,7 @@ from functools import cache, lru_cache, partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from dep2p.base.files.bounded_files import read_bytes
 from dep2p.base.files.formats import FILE_ORIGINS
 from dep2p.base.system.files import NO_FOLLOW, NO_WAIT, label_of, read_at, set_label
 from dep2p.calls.files.parts import hidden_name, is_own_part
@@ -22,6 +23,8 @@ _RECORD: Final = struct.Struct(">B16s?qQq")
 """The version, the `sender_key`, whether it is executable, the sender's time or -1, the size, and this disk's time."""
 _FIRST_LINE: Final = f"dep2p-origins-v{FILE_ORIGINS.version}\n".encode()
 _LOGS_NAME: Final = ".dep2p-origins"
+_LOG_BYTES_MAX: Final = 1 << 30
+"""Enough for millions of files in one directory. A larger log counts as missing, so checksums are compared."""
 _TIDY_BITS_MIN: Final = 16
 _CACHED_LOGS: Final = 128
 
@@ -138,7 +141,8 @@ def _read_log(directory: Path, inside: str) -> dict[bytes, bytes]:
     log = _log_of(directory, inside)
     with suppress(OSError), open(os.open(log, os.O_RDONLY | NO_FOLLOW | NO_WAIT), "rb") as file:
         if _is_log(file.fileno()) and is_own_part(file.fileno(), log.parent):
-            return {key: record for key, _, record in (line.partition(b" ") for line in file.read().split(b"\n"))}
+            lines = read_bytes(file, _LOG_BYTES_MAX).split(b"\n")
+            return {key: record for key, _, record in (line.partition(b" ") for line in lines)}
     return {}
 
 

@@ -52,7 +52,7 @@ def check(scene):
     hub.kill()
     prolong_failed_message(scene.root / "hub" / "delivery.sqlite")
     base.client.connect(scene.start("hub").address)
-    scene.run("hub", "outbox", "replay", "--peer", base.peer)
+    scene.run("hub", "outbox", "replay", "--peer", base.peer, "--expired")
     assert [each.body for each in filled(orders, 6)[5:]] == [b"too late"], "the failed message"
 
 

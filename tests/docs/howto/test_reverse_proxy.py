@@ -131,7 +131,7 @@ def test_a_durable_reader_goes_on_with_a_rotated_token(site, cli):
         for data in ("MQ==", "Mg=="):
             site.daemon.post(path, {"data": data, "reliable": True, "wait_s": 60})
             headers = {"authorization": f"bEARER {site.issue('subscribe')}"}
-            with http.stream("GET", f"{path}?durable=billing", headers=headers) as feed:
+            with http.stream("GET", f"{path}?durable=billing&confirm=0", headers=headers) as feed:
                 lines = map(json.loads, feed.iter_lines())
                 assert next(line["data"] for line in lines if "data" in line) == data
                 assert cli("token", "revoke", "app").code == 0
