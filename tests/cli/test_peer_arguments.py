@@ -31,7 +31,9 @@ EXTRA: Final = {
     "queue durable retry --peer": [],
     "queue durable drop --peer": ["--yes"],
     "queue durable rm --peer": ["--yes"],
+    "queue batch cancel --peer": ["--yes"],
     "queue batch rm --peer": ["--yes"],
+    "queue batch rm --submitter": ["--yes"],
     "queue rm --peer": ["--yes"],
     "queue rm-channel --peer": ["--yes"],
 }
