@@ -224,6 +224,10 @@ _PATHS_CHECKED = {
         ),
         "an entry of a listing of the table",
     ),
+    **dict.fromkeys(
+        ("rules.directory / name", "rules.directory / offer.name"),
+        "the name of an offer, which protocols/messaging/file_transfer.py has checked",
+    ),
     "aside / name": "one of the three fixed files of the control API",
     "checkpoint / name": "one of the five fixed directories of an earlier release",
     "cache_dir / f'spark-{key}.jsa'": "hex digits of a digest",

@@ -30,6 +30,7 @@ from dep2p.calls.files.transfer import (
     TransferStream,
 )
 from dep2p.errors import Dep2pError, StreamClosedError
+from dep2p.errors.outside_text import file_name
 from dep2p.protocols.messaging.file_transfer import (
     FileEnd,
     FileMove,
@@ -170,7 +171,7 @@ class FileInbox:
         return None
 
     async def _rules_for(self, peer: str) -> InboxRules:
-        directory = self._directory / peer if self._by_sender else self._directory
+        directory = self._directory / file_name(peer) if self._by_sender else self._directory
         if self._by_sender:
             await run_sync(_make_own_directory, directory)
         rules = InboxRules(directory, self._bounds, self._force, KnownParts(directory), self._directory)

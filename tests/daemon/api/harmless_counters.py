@@ -92,6 +92,7 @@ HARMLESS = (
     "messaging_streams_refused_not_member network_reports_refused_size nsq_connections_refused nsq_errors nsq_errors_*",
     "mqtt_connections_timed_out mqtt_messages_expired",
     "mqtt_messages_dropped_late_start delivery_messages_missed_at_restart",  # among the losses
+    "delivery_messages_missed_without_seat",  # among the losses
     "delivery_messages_expired_in_seat delivery_messages_dropped_program_gone",  # among the losses
     "mqtt_messages_dropped_by_operator mqtt_messages_dropped_clock_set",  # among the losses, until it is acknowledged
     "nsq_http_* pubsub_publishes_refused_no_peers pubsub_publishes_refused_validator queue_refused_lock_lost",
