@@ -30,7 +30,7 @@ def test_the_checker_finds_a_service_that_has_only_a_minute(monkeypatch):
 
 
 def test_the_checker_finds_a_late_service_that_is_not_told(monkeypatch):
-    monkeypatch.setattr("dep2p.node.delivery.programs.seats.ProgramSeats._tell_late", lambda *_, **__: None)
+    monkeypatch.setattr("dep2p.node.delivery.programs.dropped_seats.DroppedSeats._tell_late", lambda *_, **__: None)
     assert kinds_of_breaches("program", 340) == ["restart without a gap: program"]
 
 

@@ -192,12 +192,12 @@ class HttpWay(TokenWay):
         for table in get_args(TableName):
             need = needs.NOBODY if table in ("log", "settings") else "observe"
             yield Row(f"the monitor's table {table}", need, partial(route, "GET /v1/monitor", query={"table": table}))
-        for query in ({"last": 1}, {"since_ms": 10**9}, {"durable": "app"}, {"group": "g"}):
+        for query in ({"last": 1}, {"since_ms": 10**9}, {"durable": "app", "confirm": 0}, {"group": "g"}):
             yield Row(f"subscribe with {query}", "subscribe", partial(route, "GET /v1/topics/{topic}/messages", query))
         reliably = partial(route, "POST /v1/topics/{topic}/messages", body={"reliable": True})
         yield Row("publish reliably", "publish", reliably)
         read = partial(route, "GET /v1/topics/{topic}/messages")
-        moves = partial(self.world.moves_position, lambda name: read({"durable": name}))
+        moves = partial(self.world.moves_position, lambda name: read({"durable": name, "confirm": 0}))
         yield Row("move the owner's durable position", "subscribe + queue-administer:>", moves)
         yield Row("serve sessions", "serve", partial(route, "GET /v1/sessions", {"serve": NAME}))
         for own, (need, _) in needs.OWN_NAMES.items():
