@@ -64,6 +64,7 @@ from dep2p.topic_types import (
     OnNoPeers,
     PublishedMany,
     PublishResult,
+    RetainedMessages,
     RetainOptions,
     TopicHandlerOptions,
     TopicMessage,
@@ -524,11 +525,12 @@ class BaseNode[ReceiptT, StreamT: TransferStream, SubscriptionT, GatheringT, Top
                 return await self._retain(TopicChoice(topic, realm, False), body, headers, expiry_s)
         return await self._publish(topic, body, headers, PublishOptions(wait, on_no_peers), realm, public)
 
-    async def retained(self, topic: str, *, realm: RealmChoice = None) -> list[TopicMessage]:
+    async def retained(self, topic: str, *, realm: RealmChoice = None) -> RetainedMessages:
         """Return the retained values of a topic or pattern, sorted by topic.
 
-        Raises PeerNotFoundError when no keeper is reachable, AccessDeniedError. Values that fail a check are left out,
-        and `dep2p check` reports them.
+        If no other keeper answers, they come from this node's copy, and the list's ``is_confirmed`` is False. Raises
+        PeerNotFoundError if it has no copy of them either, and AccessDeniedError. Values that fail a check are left
+        out, and `dep2p check` reports them.
         """
         warn_of_mqtt_filter(topic)
         values: dict[str, TopicMessage] = {}
@@ -537,7 +539,9 @@ class BaseNode[ReceiptT, StreamT: TransferStream, SubscriptionT, GatheringT, Top
             assert isinstance(items, BaseSubscription)
             async for item in items:
                 if isinstance(item, CaughtUp):
-                    return [values[name] for name in sorted(values) if values[name].body]
+                    found = RetainedMessages(values[name] for name in sorted(values) if values[name].body)
+                    found.is_confirmed = item.is_confirmed
+                    return found
                 if isinstance(item, TopicMessage):
                     values[item.topic] = item
         raise NotInRealmError("this node left the realm while it read the retained values")

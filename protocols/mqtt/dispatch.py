@@ -116,6 +116,10 @@ class MqttDispatch:
         )
         self.on_room_changed: Callable[[], None] = lambda: None
         """Called when `SharedGroup.is_full` changes."""
+        self.are_values_confirmed: Callable[[], bool] = lambda: True
+        """Whether the site's retained messages follow those of the realm."""
+        self.awaits_values: bool = False
+        """Whether the site is starting, and fetches the retained messages that it has missed."""
         self.local_values: LocalValues = LocalValues(space)
         self.jobs: WaitingJobs = WaitingJobs(space)
         self.taken: TakenJobs = TakenJobs()

@@ -28,3 +28,5 @@ FILE_BLOCKS: Final = 17
 """The sender of a file lists its blocks on request, and offers its checksum after the verdict ``exists``."""
 FOLDER_LINKS: Final = 17
 """The receiver of a folder takes an ENTRY that is a link."""
+CONFIRMED_VALUES: Final = 17
+"""A daemon's ``caught_up`` says whether retained values are confirmed, and a subscription to them takes ``keep``."""

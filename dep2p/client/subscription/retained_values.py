@@ -58,7 +58,7 @@ class HeldValues:
         if isinstance(notice, FeedInterrupted):
             since_s = time.monotonic() - _COMMIT_S
             held.update({topic: _IN_DOUBT for topic, at_s in held.items() if at_s > since_s})
-        elif isinstance(notice, CaughtUp):
+        elif isinstance(notice, CaughtUp) and notice.is_confirmed:
             lost = (topic for topic, at_s in held.items() if at_s == _IN_DOUBT)
             return [RetainedMessage(topic, b"", None, None, b"", None, NO_HEADERS, time.time()) for topic in lost]
         return []

@@ -412,8 +412,12 @@ class Topology:
 
     def expects_hub(self) -> bool:
         """Whether this leaf has just started, and its dials or handshakes may still succeed."""
+        return self.is_leaf and self.expects_member()
+
+    def expects_member(self) -> bool:
+        """Whether this node has just started, and its dials of full members, or its handshakes, may still succeed."""
         running_s, host = trio.current_time() - self._created_at, self._host
-        if not self.is_leaf or running_s > _STARTING_MAX_S:
+        if running_s > _STARTING_MAX_S:
             return False
         if others := [each for each in host.connections() if not self.is_leaf_peer(each.peer)]:
             return trio.current_time() - others[0].opened_at_s < with_round_trips(_DIALING_S, 12, others[0])
@@ -421,7 +425,8 @@ class Topology:
             return False
         if dials := host.dials_in_progress():
             return any(dials) or running_s < _SILENT_S
-        if running_s > _FIRST_DIAL_S and self.awaits_first_hub and not self._seeds.keys() <= self._kept.keys():
+        awaits_hub = self.is_leaf and self.awaits_first_hub
+        if running_s > _FIRST_DIAL_S and awaits_hub and not self._seeds.keys() <= self._kept.keys():
             self._started_at -= SEED_TURN_S * len(self._seeds)  # somebody waits, and the favourite has refused
             self.keep_hubs()
         untried = (

@@ -64,7 +64,9 @@ _RETRY_MAX_S: Final = 15.0
 _REVIEW_S: Final = 0.5
 _BATCHING_S: Final = 0.02
 _FILLING_S: Final = 2.0
+_FILLING_ROUND_TRIPS: Final = 6
 """Readers stop waiting for a copy that has just started when it makes no progress for this long."""
+_SUBACK_WAIT_S: Final = 15.0
 _RECORDS_S: Final = 10.0
 """A leaf gives the logs this long to bring its missing values, so that it seldom pays for one twice."""
 _SCOPE_WAIT_S: Final = 5.0
@@ -75,22 +77,33 @@ _SKEW_US: Final = 1_000_000
 class _Filling:
     """Tells when a new or restarted copy has what its partners have. A copy fills only once, and then stays filled."""
 
-    def __init__(self, *, has_partners: bool) -> None:
+    def __init__(self, keepers: Keepers) -> None:
+        self._keepers = keepers
         self.compared: set[PeerId] = set()
         self.awaited: set[bytes] = set()
         """The partners that the copy has been compared with, and the keys that have yet to come from them."""
-        self._until_s = trio.current_time() + _FILLING_S if has_partners else -math.inf
+        self._is_over = False
+        self._progress_s = trio.current_time()
 
-    def goes_on(self, chosen: Iterable[PeerId]) -> bool:
+    def goes_on(self, chosen: Collection[PeerId]) -> bool:
+        if self._is_over:
+            return False
+        keepers = self._keepers
         is_complete = self.compared and self.compared.issuperset(chosen) and not self.awaited
-        if is_complete or trio.current_time() >= self._until_s:
-            self._until_s, self.awaited = -math.inf, set()
-        return self._until_s > -math.inf
+        patience_s = keepers.membership.topology.timeout_s(_FILLING_S, _FILLING_ROUND_TRIPS, next(iter(chosen), None))
+        has_stalled = trio.current_time() >= max(self._progress_s, keepers.met_at_s) + patience_s
+        if is_complete or keepers.knows_no_other() or (has_stalled and not keepers.expects_member()):
+            self._is_over, self.awaited = True, set()
+        return not self._is_over
+
+    def note_missing(self, keys: Iterable[bytes]) -> None:
+        self.awaited.update(keys)
+        self._progress_s = trio.current_time()
 
     def note_stored(self, key: bytes) -> None:
         if key in self.awaited:
             self.awaited.remove(key)
-            self._until_s = trio.current_time() + _FILLING_S
+            self._progress_s = trio.current_time()
 
 
 class ValueExchange:
@@ -111,16 +124,17 @@ class ValueExchange:
         """Members that have declined to become keepers."""
         self._under_way: set[tuple[PeerId, int, bytes]] = set()
         """The keeper, seqno and author of each value in a call of `bring`."""
-        self._filling = _Filling(has_partners=bool(keepers.announced()))
+        self._filling = _Filling(keepers)
         self._progress = WaitQueue()
         self._has_chosen = False
 
-    def _is_filling(self) -> bool:
+    def is_filling(self) -> bool:
+        """Whether a new or restarted copy still fetches what its partners have."""
         return self._filling.goes_on(self._chosen)
 
     async def until_filled(self) -> None:
         """Wait until a new or restarted copy has what its partners have, so that no reader takes a part for all."""
-        while self._is_filling():  # noqa: ASYNC110  (once in a life)
+        while self.is_filling():  # noqa: ASYNC110  (once in a life)
             await trio.sleep(_BATCHING_S)
 
     def follow_scope(self) -> None:
@@ -133,12 +147,35 @@ class ValueExchange:
         return is_told and partner.fetched.scope is not self._keepers.scope
 
     async def until_current(self, names: Collection[str]) -> None:
-        """Wait briefly until this leaf has the values of some names of its scope, unless no keeper answers."""
+        """Wait briefly until this copy has the values of some names of its scope, unless no keeper answers."""
+        if not self.is_confirmed:
+            with trio.move_on_after(_SUBACK_WAIT_S):
+                await self.until_filled()
         with trio.move_on_after(_SCOPE_WAIT_S):
             while not self._has_chosen or self._fetching(names):
                 await self._progress.wait()
         for partner in self._fetching(names):
             partner.fetched.is_slow = True
+
+    async def catch_up(self, peer: PeerId) -> bool:
+        """Have this leaf fetch what a keeper now has of its scope. Return whether it has got all of that."""
+        while not self._has_chosen:
+            await self._progress.wait()
+        if (partner := self._partners.get(peer)) is None or peer not in self._chosen:
+            return False
+        wanted = partner.fetched.begun + 1
+        partner.request_comparison()
+        while partner.fetched.ended < wanted:
+            if partner.failures or self._partners.get(peer) is not partner:
+                return False
+            await self._progress.wait()
+        return partner.fetched.is_whole
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether this copy is filled, and follows that of a keeper which is in reach."""
+        in_step = (peer for peer, each in self._partners.items() if each.fetched.ended and not each.failures)
+        return any(map(self._topology.is_reachable, in_step)) and not self.is_filling()
 
     def _fetching(self, names: Collection[str]) -> list[Partner]:
         return [
@@ -191,7 +228,7 @@ class ValueExchange:
 
     def pass_on(self, value: KeptValue, source: PeerId, news: ValueNews) -> None:
         """Send a value that the copy has stored to the partners that may lack it."""
-        if self._filling.awaited and self._is_filling():
+        if self._filling.awaited and self.is_filling():
             self._filling.note_stored(value.key)
         is_shortcut = source != self._keepers.own and source not in self._partners  # the best keepers get it anyway
         for peer, partner in self._partners.items():
@@ -270,6 +307,7 @@ class ValueExchange:
                     partner.failures = 0
         finally:
             del self._partners[peer]
+            self._progress.wake_all()
 
     async def _take_turn(self, peer: PeerId, partner: Partner) -> None:
         partner.state = partner.next_state(trio.current_time(), lacks_scope=self._lacks_scope(peer, partner))
@@ -325,6 +363,7 @@ class ValueExchange:
     async def _compare_with(self, peer: PeerId, partner: Partner, *, is_mutual: bool) -> None:
         """Find the values that only the partner has, and ask for them. ``is_mutual``: it is to do the same."""
         scope, partner.bytes_max = None, 0
+        partner.fetched.begun += 1
         # A full member that reaches no other keeper may choose a leaf, and would then send it every value.
         is_keeper = peer in self._chosen or not self._topology.is_leaf_peer(peer)
         if self._topology.is_leaf and is_keeper:
@@ -340,22 +379,23 @@ class ValueExchange:
             if request.scope is not None and reply.now_us is not None:
                 self._keepers.note_hub_time(min(reply.now_us, stamp_max()))
             missing = [key for key in reconciliation.take(reply.ranges) if key not in self._table.keys]
-            if self._is_filling():
-                self._filling.awaited.update(missing)
+            if self.is_filling():
+                self._filling.note_missing(missing)
             if scope is None:
                 await self._want(peer, missing)
             else:
                 await self._fetch(peer, missing, skips_logged=not partner.fetched.has_skipped)
                 fetched += missing
             request = CompareValues(reconciliation.question())
-        if self._is_filling():
+        if self.is_filling():
             self._filling.compared.add(peer)
         self._note_fetched(partner, scope, fetched)
 
     def _note_fetched(self, partner: Partner, scope: tuple[str, ...] | None, keys: list[bytes]) -> None:
         """Record a complete comparison. If it has left values to the logs, plan the one that fetches the rest."""
         progress = partner.fetched
-        progress.has_skipped = not progress.has_skipped and any(key not in self._table.keys for key in keys)
+        progress.ended, progress.is_whole = progress.begun, all(key in self._table.keys for key in keys)
+        progress.has_skipped = not (progress.has_skipped or progress.is_whole)
         if progress.has_skipped:
             partner.compare_at_s = min(partner.compare_at_s, trio.current_time() + _RECORDS_S)
         progress.scope, progress.is_slow = scope, False

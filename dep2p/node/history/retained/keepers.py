@@ -29,6 +29,7 @@ KEEPERS_QUERY: Final = MemberQuery("group", "", RETAINED)
 COPIES: Final = 2
 """The number of keepers that an author, a reader or another keeper talks to. A leaf talks to one."""
 _MEETING_S: Final = 5.0
+_LOOK_S: Final = 0.1
 _TRIED_MAX: Final = 6
 _ANSWER_S: Final = 10.0
 
@@ -53,6 +54,11 @@ def no_keeper_error(topic: str, errors: Sequence[Dep2pError]) -> PeerNotFoundErr
         + (f" ({one_line(str(errors[0]))})" if errors else "")
         + ": start one that others can dial and that may subscribe to the topic"
     )
+
+
+def no_member_error() -> PeerNotFoundError:
+    """Return the error of a node that has not reached its realm."""
+    return PeerNotFoundError("retained values need a member, and this node has reached none: run `dep2p check`")
 
 
 class Keepers:
@@ -85,6 +91,8 @@ class Keepers:
         self._may_stand_alone = may_stand_alone
         """Whether values that this node takes before it has met a member would outlive it."""
         self._met = trio.Event()
+        self.met_at_s: float = trio.current_time()
+        """When this node met its first member. Until then it is the start."""
         self._meet_by_s = trio.current_time() + _MEETING_S
         self._messaging = messaging
         self._perform = perform
@@ -105,21 +113,39 @@ class Keepers:
 
     def note_member(self, _connection: object) -> None:
         """Note a verified connection."""
+        if not self._met.is_set():
+            self.met_at_s = trio.current_time()
         self._met.set()
         self.note_change()
+
+    @property
+    def has_met(self) -> bool:
+        """Whether this node has reached its realm since its start, or was told of no member to reach."""
+        return self._met.is_set() or not (self._has_bootstrap or self.membership.introducers)
+
+    def expects_member(self) -> bool:
+        """Whether this node has yet to meet a member, and may be about to."""
+        return not self._met.is_set() and self.membership.topology.expects_member()
+
+    def knows_no_other(self) -> bool:
+        """Whether this node can tell that no other member keeps values. A leaf would have to ask its hub."""
+        return self.has_met and not self.membership.topology.is_leaf and not self.announced()
 
     async def _wait_for_first_member(self) -> None:
         """A node that is still dialing must not take itself for the whole realm. Raises PeerNotFoundError."""
         if self.pubsub.hubs.is_starting:
             await self.pubsub.hubs.wait_while_starting()
-        if self._met.is_set() or not (self._has_bootstrap or self.membership.introducers):
+        if self.has_met:
             return
         if self.membership.topology.members_up():
             self._met.set()
         with trio.move_on_at(self._meet_by_s):
             await self._met.wait()
+        while self.expects_member():  # a handshake over a slow link takes longer
+            with trio.move_on_after(_LOOK_S):
+                await self._met.wait()
         if not (self._met.is_set() or self.includes_own or self._may_stand_alone):
-            raise PeerNotFoundError("retained values need a member, and this node has reached none: run `dep2p check`")
+            raise no_member_error()
 
     def announced(self) -> list[PeerId]:
         """Return the other members that say that they keep values, also absent ones."""
@@ -178,13 +204,15 @@ class Keepers:
         return replies
 
     async def ask_ranked[S: Struct](
-        self, ranked: Sequence[PeerId], request: "KeeperRequest", reply: type[S]
+        self, ranked: Sequence[PeerId], request: "KeeperRequest", reply: type[S], *, with_own: bool = True
     ) -> tuple[dict[PeerId, S], list[Dep2pError]]:
-        """Return the replies of the first of ``ranked`` that answer, and of this node if it is a keeper. Without any
-        reply, return the errors."""
+        """Return the replies of the first of ``ranked`` that answer, and ``with_own`` that of this node if it is a
+        keeper. Without any reply, return the errors."""
         errors: list[Dep2pError] = []
         for at in range(0, min(len(ranked), _TRIED_MAX) or 1, self.copies):
-            peers = list(dict.fromkeys([*ranked[at : at + self.copies], *[self.own] * self.includes_own]))
+            peers = list(
+                dict.fromkeys([*ranked[at : at + self.copies], *[self.own] * (self.includes_own and with_own)])
+            )
             replies, failed = await ask_all(peers, lambda peer: self.ask(peer, request, reply))
             if replies:
                 return {peer: replies[peer] for peer in peers if peer in replies}, []

@@ -44,6 +44,11 @@ class LeafProgress:
         """Whether the last comparison has left values to the logs. The next one leaves none."""
         self.is_slow: bool = False
         """Whether a subscriber has waited in vain for the comparison that is due."""
+        self.begun: int = 0
+        self.ended: int = 0
+        """How many comparisons have begun, and the number of the last complete one."""
+        self.is_whole: bool = False
+        """Whether that one has brought all values that it found missing."""
 
 
 class Partner:

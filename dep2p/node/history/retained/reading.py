@@ -19,6 +19,7 @@ from dep2p.errors import Dep2pError, ProtocolError, PublishRefusedError, SealedC
 from dep2p.errors.outside_text import one_line
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.node.history.capture.last_values import TOPICS_MAX, Version, life_ms, stamp_of
+from dep2p.node.history.retained.asking import CopyQuestions, DescribedCopies
 from dep2p.node.history.retained.checks import (
     ROWS_PER_STEP,
     AuthorWatch,
@@ -29,9 +30,8 @@ from dep2p.node.history.retained.checks import (
     stamp_max,
     wall_ms,
 )
-from dep2p.node.history.retained.keepers import Keepers
 from dep2p.node.pubsub.subscription import Subscription, SubscriptionOwner, arguments_of
-from dep2p.protocols.capture.retained_wire import DescribeValues, ReadValues, ValueRow, ValuesDescribed, ValuesPage
+from dep2p.protocols.capture.retained_wire import ReadValues, ValueRow, ValuesDescribed, ValuesPage
 from dep2p.topic_types import CaughtUp, HistoryGap, Lagged, RetainedMessage, TopicMessage
 from dep2p.types import PeerId, peer_id_bytes
 
@@ -42,6 +42,7 @@ _SETTLE_S: Final = 2.0
 _AGAIN_S: Final = 30.0
 _LEAF_AGAIN_S: Final = 600.0
 _RETRY_MAX_S: Final = 15.0
+_OWN_POLL_S: Final = 1.0
 _ROOM_POLL_MAX_S: Final = 0.25
 _REFUSED: Final = "a retained value lacks its author's signature, or the author had no right to publish it"
 _REVOKED: Final = "a retained value is withdrawn: its author had already lost the right to publish it"
@@ -60,9 +61,8 @@ class RetainedSubscription(Subscription):
 
     def __init__(
         self,
-        keepers: Keepers,
+        questions: CopyQuestions,
         nursery: trio.Nursery,
-        topic: str,
         owner: SubscriptionOwner | None,
         buffer: ReaderOptions,
         *,
@@ -70,6 +70,8 @@ class RetainedSubscription(Subscription):
     ) -> None:
         """``is_resumed``: the program may have values from an earlier subscription, so it gets all removals."""
         super().__init__(owner or _NoTopic(), **arguments_of(buffer))
+        keepers, topic = questions.keepers, questions.topic
+        self._questions = questions
         self._keepers = keepers
         self._nursery = nursery
         self._topic = topic
@@ -83,6 +85,8 @@ class RetainedSubscription(Subscription):
         self._cursors: dict[PeerId, tuple[int, int]] = {}
         """The run of each keeper, and the last change that was read."""
         self._is_caught_up = False
+        self._is_confirmed = False
+        """What the last `CaughtUp` has said."""
         self._reading = trio.CancelScope()
         self._resting = trio.CancelScope()
 
@@ -134,7 +138,7 @@ class RetainedSubscription(Subscription):
 
     # Stored values
 
-    async def _run(self, copies: dict[PeerId, ValuesDescribed] | None) -> None:
+    async def _run(self, copies: DescribedCopies | None) -> None:
         try:
             with self._reading:
                 await (self._follow() if copies is None else self._read_all(copies))
@@ -150,16 +154,18 @@ class RetainedSubscription(Subscription):
             changed, self._resting = keepers.changed, trio.CancelScope()
             self._withdraw_revoked()
             try:
-                await self._read_all(await self._describe())
+                await self._read_all(await self._describe_while_reading_own())
                 self._remove_withdrawn()
             except Dep2pError as error:
                 if not failures:
                     _logger.info("cannot read the retained values of %r: %s", self._topic, one_line(str(error)))
                 keepers.counts["reads_failed"] += 1
+                if self._is_caught_up:
+                    self._report(is_confirmed=False)
                 failures, is_settled = failures + 1, False
                 await trio.sleep(min(failures / 4, _RETRY_MAX_S))
                 continue
-            with self._resting, trio.move_on_after(again_s if is_settled else 0):
+            with self._resting, trio.move_on_after((again_s if self._is_confirmed else _RETRY_MAX_S) * is_settled):
                 await changed.wait()
             failures, is_settled = 0, not changed.is_set()
             await trio.sleep(_SETTLE_S)
@@ -183,11 +189,41 @@ class RetainedSubscription(Subscription):
                 super().put(RetainedMessage(topic, b"", None, None, b"", None, received_at_s=wall_ms() / 1_000))
         self._withdrawn.clear()
 
-    async def _describe(self) -> dict[PeerId, ValuesDescribed]:
-        request = DescribeValues(wants_news=self._is_live and self._keepers.membership.topology.is_leaf)
-        return await self._keepers.ask_best(self._topic, request, ValuesDescribed)
+    async def _describe(self) -> DescribedCopies:
+        is_awaited = not (self._is_caught_up or self._questions.keeps)
+        return await self._questions.describe(self._cursors, is_live=self._is_live, is_awaited=is_awaited)
 
-    async def _read_all(self, copies: dict[PeerId, ValuesDescribed]) -> None:
+    async def _describe_while_reading_own(self) -> DescribedCopies:
+        """A reader that keeps its topic gets the stored values at once, and sees the progress of a long fetch."""
+        if self._is_caught_up or not self._questions.keeps:
+            return await self._describe()
+        described: list[DescribedCopies] = []
+        ended = trio.Event()
+
+        async def describe() -> None:
+            described.append(await self._describe())
+            ended.set()
+
+        await self._read_changes(self._questions.own())
+        with unwrap_single():
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(describe)
+                while not ended.is_set():
+                    with trio.move_on_after(_OWN_POLL_S):
+                        await ended.wait()
+                    await self._read_changes(self._questions.own())
+        return described[0]
+
+    async def _read_all(self, copies: DescribedCopies) -> None:
+        await self._read_changes(copies.by_keeper)
+        self._report(is_confirmed=copies.is_confirmed)
+
+    def _report(self, *, is_confirmed: bool) -> None:
+        if not self._is_caught_up or is_confirmed != self._is_confirmed:
+            self._is_caught_up, self._is_confirmed = True, is_confirmed
+            self._put_notice(CaughtUp(0, is_confirmed))
+
+    async def _read_changes(self, copies: dict[PeerId, ValuesDescribed]) -> None:
         """Deliver what has changed. Equal copies are read once, and differing ones are merged first."""
         cursors = self._cursors
         by_digest: dict[int, PeerId] = {}
@@ -206,9 +242,6 @@ class RetainedSubscription(Subscription):
             await self._keepers.pubsub.joined.holds.wait_until_reading()
         await self._deliver(latest)
         cursors.update({peer: (copy.run, copy.end) for peer, copy in copies.items()})
-        if not self._is_caught_up:
-            self._is_caught_up = True
-            self._put_notice(CaughtUp(0))
 
     async def _read(self, peer: PeerId, request: ReadValues, latest: dict[str, _Found], is_streaming: bool) -> None:
         pages: list[ValuesPage] = []

@@ -28,10 +28,11 @@ from dep2p.node.realm.membership import Membership
 from dep2p.protocols.capture.wire import encode
 from dep2p.protocols.messaging.incoming import Request
 from dep2p.protocols.rights.right_set import RightKind
-from dep2p.topic_types import PublishResult, TopicMessage
+from dep2p.topic_types import CatchUp, PublishResult, TopicMessage
 from dep2p.types import PeerId
 lazy from dep2p.node.history.capture.envelope import envelope_of
 lazy from dep2p.node.history.capture.last_values import Version
+lazy from dep2p.node.history.retained.asking import CopyQuestions
 lazy from dep2p.node.history.retained.exchange import ValueExchange
 lazy from dep2p.node.history.retained.reading import RetainedSubscription
 lazy from dep2p.node.history.retained.value_copy import ValueCopy, ValueListeners
@@ -46,6 +47,7 @@ _WRITES_MAX: Final = 128
 """More publishes wait, so that a keeper does not refuse their requests."""
 _WATCHERS_MAX: Final = 16_384
 _DRAIN_S: Final = 2.0
+_SCOPE_NAMES_MAX: Final = 1_024
 
 
 class StoreOfValues(Protocol):
@@ -88,6 +90,9 @@ class RetainedValues:
         self._store = store
         self._is_able = limits.retained_items_max > 0 and not store.is_shared
         self._must_keep = False
+        self._site_scope: tuple[str, ...] = ()
+        self._followed: set[str] = set()
+        """The two parts of a leaf's scope: what MQTT has set, and what programs have followed since the start."""
         self.on_value: Callable[[ValueNews], bool] = lambda _news: True
         """Takes each value that this node's copy stores, and returns whether its topic is now `owed`.
 
@@ -152,9 +157,12 @@ class RetainedValues:
             return False
         if self._must_keep:
             return True
-        is_ranked = topology.is_dialable(own) if self._store.is_durable else own in islice(topology.dialable(), COPIES)
-        is_dialable = topology.is_hub or is_ranked
-        return self._is_able and is_dialable and self._membership.rights.allows(own, RightKind.SUBSCRIBE)
+        is_ranked = not topology.is_leaf if self._store.is_durable else own in islice(topology.dialable(), COPIES)
+        return (
+            self._is_able
+            and (topology.is_hub or is_ranked)
+            and self._membership.rights.allows(own, RightKind.SUBSCRIBE)
+        )
 
     async def _open(self) -> "tuple[ValueCopy, ValueExchange]":
         async with self._opening:
@@ -195,7 +203,23 @@ class RetainedValues:
 
     def keep(self, scope: Collection[str] = (">",)) -> None:
         """Keep the values that this node may read, even if no member can dial it. A leaf keeps those of the scope."""
-        self._keepers.scope = tuple(scope)
+        self._site_scope = tuple(scope)
+        self._apply_scope()
+
+    def _follow(self, topic: str) -> bool:
+        """Add a name or pattern to what this node keeps on disk. Return False if it has no place for that."""
+        if not (self._is_able and self._store.is_durable):
+            return False
+        if self._followed.isdisjoint((topic, ">")):
+            self._followed.add(topic)
+            self._apply_scope()
+        return True
+
+    def _apply_scope(self) -> None:
+        scope = tuple(dict.fromkeys([*self._site_scope, *sorted(self._followed)]))
+        if self._followed and (len(scope) > _SCOPE_NAMES_MAX or len("".join(scope).encode()) > wire.SCOPE_BYTES_MAX):
+            scope, self._followed = (">",), {">"}
+        self._keepers.scope = scope
         if self._kept is not None:
             self._kept[1].follow_scope()
         if not self._must_keep:
@@ -204,10 +228,22 @@ class RetainedValues:
             self._keepers.note_change()
 
     async def until_current(self, names: Collection[str]) -> None:
-        """On a leaf, wait briefly for the values of names that are new in its scope."""
+        """Wait briefly for the values of a copy that is starting, and of names that are new in a leaf's scope."""
         if self._kept is not None or self._should_join():
             with suppress(Dep2pError):  # `run` reports it
                 await (self._kept or await self._open())[1].until_current(names)
+
+    @property
+    def is_filling(self) -> bool:
+        """Whether this node's copy has just started, and fetches what it has missed."""
+        return self._kept is not None and self._kept[1].is_filling()
+
+    def is_confirmed(self) -> bool:
+        """Whether `current` follows another keeper, or this node knows of no other."""
+        keepers = self._keepers
+        if self._kept is not None and self._kept[1].is_confirmed:
+            return True
+        return keepers.knows_no_other() or (bool(self._membership.topology.hubs()) and not keepers.announced())
 
     async def publish(
         self,
@@ -286,11 +322,9 @@ class RetainedValues:
         return [] if self._kept is None else self._kept[0].current(topic, with_removals=with_removals)
 
     @asynccontextmanager
-    async def subscribe(
-        self, topic: str, buffer: ReaderOptions, *, is_live: bool, is_resumed: bool = False
-    ) -> AsyncGenerator[Subscription]:
+    async def subscribe(self, topic: str, buffer: ReaderOptions, start: CatchUp) -> AsyncGenerator[Subscription]:
         """Read the values of a topic or pattern. Raises as a plain subscription, and PeerNotFoundError if not live."""
-        pubsub = self._pubsub
+        pubsub, is_live = self._pubsub, start.is_live
         check_topic_length(topic, pubsub.params.topic_bytes_max)
         if has_wildcard(topic):
             pattern_tokens(topic)
@@ -305,7 +339,9 @@ class RetainedValues:
             else:
                 pubsub.router_trace.open_reader(stack, pubsub.router_trace.stored_reader(topic, "retained"))
                 stack.callback(pubsub.router_trace.close_reader, stack)
-            values = RetainedSubscription(self._keepers, self._running(), topic, owner, buffer, is_resumed=is_resumed)
+            keeps = start.keeps and self._follow(topic)
+            asking = CopyQuestions(self._keepers, topic, lambda: self._kept, self._open if keeps else None)
+            values = RetainedSubscription(asking, self._running(), owner, buffer, is_resumed=bool(start.resume))
             async with pubsub.announcing(topic, values) if is_live else values:
                 yield values
 
