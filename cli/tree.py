@@ -40,6 +40,7 @@ _TASKS: Final = {
         "notify": "commands.request",
         "queue": "commands.queue.admin",
         "stream": "commands.stream.send",
+        "value": "commands.state.value",
         "session": "commands.session",
     },
     "Look around": {

@@ -59,6 +59,7 @@ from dep2p.topic_types import (
     Acknowledgement,
     CatchUp,
     CaughtUp,
+    HistoryGap,
     HistoryOptions,
     OnFull,
     OnNoPeers,
@@ -71,6 +72,7 @@ from dep2p.topic_types import (
     WaitFor,
     catch_up_of,
     check_retain,
+    sealed_values_error,
 )
 from dep2p.types import Headers, PeerId
 lazy from dep2p.calls.files.arrivals import received_files
@@ -78,6 +80,8 @@ lazy from dep2p.calls.files.folders.exclusions import Exclusions
 lazy from dep2p.calls.files.sending import check_source, send_over
 lazy from dep2p.calls.files.transfer import FileTransfer, TransferStream, check_progress, local_path, source_path
 lazy from dep2p.calls.files.turns import line_of
+lazy from dep2p.calls.state.access import ValueAccess
+lazy from dep2p.calls.state.values import SharedValues
 lazy from dep2p.protocols.messaging.file_transfer import PROTOCOL_NAME
 
 RequestHandler = Callable[[Request], Awaitable[bytes]]
@@ -533,6 +537,9 @@ class BaseNode[ReceiptT, StreamT: TransferStream, SubscriptionT, GatheringT, Top
         out, and `dep2p check` reports them.
         """
         warn_of_mqtt_filter(topic)
+        return await self._read_retained(topic, realm, needs_all=False)
+
+    async def _read_retained(self, topic: str, realm: RealmChoice, *, needs_all: bool) -> RetainedMessages:
         values: dict[str, TopicMessage] = {}
         reading = ReaderOptions(BUFFER_ITEMS, BUFFER_BYTES, "pause", None)
         async with self._subscribe(TopicChoice(topic, realm, False), reading, RETAINED_ONLY) as items:
@@ -544,6 +551,8 @@ class BaseNode[ReceiptT, StreamT: TransferStream, SubscriptionT, GatheringT, Top
                     return found
                 if isinstance(item, TopicMessage):
                     values[item.topic] = item
+                elif needs_all and isinstance(item, HistoryGap) and item.is_sealed:
+                    raise sealed_values_error(topic)
         raise NotInRealmError("this node left the realm while it read the retained values")
 
     async def publish_from(
@@ -652,6 +661,38 @@ class BaseNode[ReceiptT, StreamT: TransferStream, SubscriptionT, GatheringT, Top
         """
         check_options("gather", options, GatherOptions)
         return self._gather(topic, encode_with_options(body, options), realm, options)
+
+    # Shared state
+
+    @overload
+    def values(self, name: str, *, realm: RealmChoice = None) -> "SharedValues[bytes]": ...
+
+    @overload
+    def values[T](self, name: str, value_type: type[T], *, realm: RealmChoice = None) -> "SharedValues[T]": ...
+
+    @overload
+    def values(self, name: str, value_type: object, *, realm: RealmChoice = None) -> "SharedValues[Any]": ...
+
+    def values(self, name: str, value_type: object = bytes, *, realm: RealmChoice = None) -> "SharedValues[Any]":
+        """Return the keys and values that the realm shares under a name: ``prices = client.values("prices", int)``.
+
+        They are the retained values of ``NAME.>``, typed like bodies (docs/howto/state.md). Raises ``ValueError`` for a
+        name with a dot, and ``TypeError`` for a type that JSON cannot be decoded to.
+        """
+        return SharedValues(self._value_access(realm), name, value_type)
+
+    def _value_access(self, realm: RealmChoice) -> "ValueAccess":
+        def retain(topic: str, body: bytes, headers: Headers | None, expiry_s: float | None) -> Awaitable[object]:
+            return self._retain(TopicChoice(topic, realm, False), body, headers, expiry_s)
+
+        def subscribe(pattern: str, keeps: bool) -> AbstractAsyncContextManager[Any]:
+            reading = ReaderOptions(BUFFER_ITEMS, BUFFER_BYTES, "pause", None, keep_seat=False)
+            return self._subscribe(TopicChoice(pattern, realm, False), reading, CatchUp(retained=True, keeps=keeps))
+
+        def hosted(block: AbstractAsyncContextManager[Any], what: str) -> AbstractAsyncContextManager[Any]:
+            return MustBeEntered(self._hosted(block, what), what)
+
+        return ValueAccess(retain, partial(self._read_retained, realm=realm, needs_all=True), subscribe, hosted)
 
     # Handlers
 

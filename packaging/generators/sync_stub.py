@@ -36,6 +36,7 @@ _SPECIAL_METHODS: Final = {
     "__aexit__": "__exit__",
     "__aiter__": "__iter__",
     "__anext__": "__next__",
+    **{name: name for name in ("__getitem__", "__iter__", "__len__")},
 }
 _BLOCKING_TYPES: Final = {
     "AsyncIterator": ("collections.abc", "Iterator"),

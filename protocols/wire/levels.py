@@ -29,4 +29,5 @@ FILE_BLOCKS: Final = 17
 FOLDER_LINKS: Final = 17
 """The receiver of a folder takes an ENTRY that is a link."""
 CONFIRMED_VALUES: Final = 17
-"""A daemon's ``caught_up`` says whether retained values are confirmed, and a subscription to them takes ``keep``."""
+"""A daemon's ``caught_up`` says whether retained values are confirmed, its gaps have ``is_sealed``, and a
+subscription to such values takes ``keep``."""

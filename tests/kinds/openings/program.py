@@ -18,6 +18,7 @@ from dep2p.sync.wrappers import Blocking
 from tests.kinds.openings.shared_calls import LABELS
 
 _END = object()
+_ACTIVE = {*LABELS, "SharedValues", "ValueView"}
 _threads = weakref.WeakKeyDictionary()
 made_calls = set()
 """The shared calls that the running test has made, such as ``Node.request``."""
@@ -56,7 +57,7 @@ def wrapped(value, is_blocking):
         return [wrapped(each, is_blocking) for each in value]
     if inspect.isfunction(value) or inspect.ismethod(value):
         return functools.partial(Call, value, is_blocking)
-    is_active = isinstance(value, Blocking) or hasattr(value, "__anext__") or type(value).__name__ in LABELS
+    is_active = isinstance(value, Blocking) or hasattr(value, "__anext__") or type(value).__name__ in _ACTIVE
     return Program(value, is_blocking) if is_active else value
 
 

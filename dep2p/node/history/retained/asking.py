@@ -89,8 +89,6 @@ class CopyQuestions:
         for peer, copy in replies.items():
             if self._open_copy is None or copy.run == cursors.get(peer, (0, 0))[0]:
                 continue
-            exchange = (await self._open_copy())[1]
-            if not self.keepers.membership.topology.is_leaf:
-                await exchange.until_filled()
-            elif await exchange.catch_up(peer):
+            own, exchange = await self._open_copy()
+            if own.describe().digest == copy.digest or await exchange.catch_up(peer):
                 cursors[peer] = copy.run, copy.end

@@ -41,6 +41,7 @@ from dep2p.node.history.retained.partner import Partner, PartnerState
 from dep2p.node.history.retained.site_tags import takes_value_from_record
 from dep2p.node.history.retained.table import KEY_BYTES, KeptValue
 from dep2p.node.history.retained.value_copy import PAGE_ITEMS, ValueCopy
+from dep2p.node.realm.topology import PAGE_ROUND_TRIPS
 from dep2p.protocols.capture.key_set import KeySet
 from dep2p.protocols.capture.reconcile import Reconciliation, answer
 from dep2p.protocols.capture.retained_wire import (
@@ -67,6 +68,9 @@ _FILLING_S: Final = 2.0
 _FILLING_ROUND_TRIPS: Final = 6
 """Readers stop waiting for a copy that has just started when it makes no progress for this long."""
 _SUBACK_WAIT_S: Final = 15.0
+_PAGE_S: Final = 15.0
+"""A keeper sends wanted values by itself. One that it has replaced meanwhile never comes."""
+_LOOK_S: Final = 0.2
 _RECORDS_S: Final = 10.0
 """A leaf gives the logs this long to bring its missing values, so that it seldom pays for one twice."""
 _SCOPE_WAIT_S: Final = 5.0
@@ -158,18 +162,33 @@ class ValueExchange:
             partner.fetched.is_slow = True
 
     async def catch_up(self, peer: PeerId) -> bool:
-        """Have this leaf fetch what a keeper now has of its scope. Return whether it has got all of that."""
+        """Have this copy fetch what a keeper now has for it. Return whether it has got all of that."""
         while not self._has_chosen:
             await self._progress.wait()
         if (partner := self._partners.get(peer)) is None or peer not in self._chosen:
             return False
-        wanted = partner.fetched.begun + 1
-        partner.request_comparison()
-        while partner.fetched.ended < wanted:
-            if partner.failures or self._partners.get(peer) is not partner:
+        if not await self._has_fetched(partner, max(1, partner.fetched.begun)) and partner.failures:
+            return False
+        partner.request_comparison()  # only now, or it would ask again for what is on its way
+        return await self._has_fetched(partner, partner.fetched.begun + 1)
+
+    async def _has_fetched(self, partner: Partner, comparison: int) -> bool:
+        """Wait for a comparison by its number, and for its values while they keep coming."""
+        progress = partner.fetched
+        while progress.ended < comparison:
+            if partner.failures or self._partners.get(partner.peer) is not partner:
                 return False
             await self._progress.wait()
-        return partner.fetched.is_whole
+        patience_s = (
+            0.0 if self._topology.is_leaf else self._topology.timeout_s(_PAGE_S, PAGE_ROUND_TRIPS, partner.peer)
+        )
+        until_s = trio.current_time() + patience_s
+        while progress.missing and trio.current_time() < until_s:
+            await trio.sleep(_LOOK_S)
+            before, progress.missing = progress.missing, [k for k in progress.missing if k not in self._table.keys]
+            if len(progress.missing) < len(before):
+                until_s = trio.current_time() + patience_s
+        return not progress.missing
 
     @property
     def is_confirmed(self) -> bool:
@@ -385,7 +404,7 @@ class ValueExchange:
                 await self._want(peer, missing)
             else:
                 await self._fetch(peer, missing, skips_logged=not partner.fetched.has_skipped)
-                fetched += missing
+            fetched += missing
             request = CompareValues(reconciliation.question())
         if self.is_filling():
             self._filling.compared.add(peer)
@@ -394,8 +413,8 @@ class ValueExchange:
     def _note_fetched(self, partner: Partner, scope: tuple[str, ...] | None, keys: list[bytes]) -> None:
         """Record a complete comparison. If it has left values to the logs, plan the one that fetches the rest."""
         progress = partner.fetched
-        progress.ended, progress.is_whole = progress.begun, all(key in self._table.keys for key in keys)
-        progress.has_skipped = not (progress.has_skipped or progress.is_whole)
+        progress.ended, progress.missing = progress.begun, [key for key in keys if key not in self._table.keys]
+        progress.has_skipped = scope is not None and not progress.has_skipped and bool(progress.missing)
         if progress.has_skipped:
             partner.compare_at_s = min(partner.compare_at_s, trio.current_time() + _RECORDS_S)
         progress.scope, progress.is_slow = scope, False

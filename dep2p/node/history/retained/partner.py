@@ -35,7 +35,7 @@ class PartnerState(Enum):
 
 
 class LeafProgress:
-    """How far this node, if it is a leaf, has fetched its values from one keeper."""
+    """How far this node has fetched its values from one keeper."""
 
     def __init__(self) -> None:
         self.scope: tuple[str, ...] | None = None
@@ -47,8 +47,8 @@ class LeafProgress:
         self.begun: int = 0
         self.ended: int = 0
         """How many comparisons have begun, and the number of the last complete one."""
-        self.is_whole: bool = False
-        """Whether that one has brought all values that it found missing."""
+        self.missing: list[bytes] = []
+        """The keys that it has asked for, and that had not come at its end."""
 
 
 class Partner:

@@ -32,7 +32,7 @@ from dep2p.node.history.retained.checks import (
 )
 from dep2p.node.pubsub.subscription import Subscription, SubscriptionOwner, arguments_of
 from dep2p.protocols.capture.retained_wire import ReadValues, ValueRow, ValuesDescribed, ValuesPage
-from dep2p.topic_types import CaughtUp, HistoryGap, Lagged, RetainedMessage, TopicMessage
+from dep2p.topic_types import CatchUp, CaughtUp, HistoryGap, Lagged, RetainedMessage, TopicMessage
 from dep2p.types import PeerId, peer_id_bytes
 
 _logger = logging.getLogger("dep2p.pubsub")
@@ -65,10 +65,8 @@ class RetainedSubscription(Subscription):
         nursery: trio.Nursery,
         owner: SubscriptionOwner | None,
         buffer: ReaderOptions,
-        *,
-        is_resumed: bool = False,
+        start: CatchUp,
     ) -> None:
-        """``is_resumed``: the program may have values from an earlier subscription, so it gets all removals."""
         super().__init__(owner or _NoTopic(), **arguments_of(buffer))
         keepers, topic = questions.keepers, questions.topic
         self._questions = questions
@@ -79,13 +77,18 @@ class RetainedSubscription(Subscription):
         self._is_wanted: Callable[[str], object] = matcher(topic)
         self._versions: dict[str, tuple[Version, bool, int]] = {}
         """The latest version of each topic, whether the program has a value for it, and its time in milliseconds."""
-        self._is_resumed = is_resumed
+        self._is_resumed = bool(start.resume)
+        """Whether the program may have values from an earlier subscription, so that it gets all removals."""
         self._watch = AuthorWatch(keepers)
         self._withdrawn: list[str] = []
+        self._awaiting_key: dict[str, _Found] = {}
+        self._tried_sealed: set[str] = set()
+        """The values whose key is on its way, and the topics that had such a value when this read began."""
         self._cursors: dict[PeerId, tuple[int, int]] = {}
         """The run of each keeper, and the last change that was read."""
         self._is_caught_up = False
-        self._is_confirmed = False
+        self._is_view = start.keeps
+        self._is_confirmed: bool | None = None
         """What the last `CaughtUp` has said."""
         self._reading = trio.CancelScope()
         self._resting = trio.CancelScope()
@@ -160,7 +163,7 @@ class RetainedSubscription(Subscription):
                 if not failures:
                     _logger.info("cannot read the retained values of %r: %s", self._topic, one_line(str(error)))
                 keepers.counts["reads_failed"] += 1
-                if self._is_caught_up:
+                if self._is_caught_up or self._is_view:
                     self._report(is_confirmed=False)
                 failures, is_settled = failures + 1, False
                 await trio.sleep(min(failures / 4, _RETRY_MAX_S))
@@ -190,7 +193,7 @@ class RetainedSubscription(Subscription):
         self._withdrawn.clear()
 
     async def _describe(self) -> DescribedCopies:
-        is_awaited = not (self._is_caught_up or self._questions.keeps)
+        is_awaited = not (self._is_caught_up or self._is_view)
         return await self._questions.describe(self._cursors, is_live=self._is_live, is_awaited=is_awaited)
 
     async def _describe_while_reading_own(self) -> DescribedCopies:
@@ -205,6 +208,8 @@ class RetainedSubscription(Subscription):
             ended.set()
 
         await self._read_changes(self._questions.own())
+        if self._versions:
+            self._report(is_confirmed=False)
         with unwrap_single():
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(describe)
@@ -216,11 +221,12 @@ class RetainedSubscription(Subscription):
 
     async def _read_all(self, copies: DescribedCopies) -> None:
         await self._read_changes(copies.by_keeper)
-        self._report(is_confirmed=copies.is_confirmed)
+        self._is_caught_up = True
+        self._report(is_confirmed=copies.is_confirmed and not self._awaiting_key)
 
     def _report(self, *, is_confirmed: bool) -> None:
-        if not self._is_caught_up or is_confirmed != self._is_confirmed:
-            self._is_caught_up, self._is_confirmed = True, is_confirmed
+        if is_confirmed != self._is_confirmed:
+            self._is_confirmed = is_confirmed
             self._put_notice(CaughtUp(0, is_confirmed))
 
     async def _read_changes(self, copies: dict[PeerId, ValuesDescribed]) -> None:
@@ -230,7 +236,7 @@ class RetainedSubscription(Subscription):
         for peer, copy in copies.items():
             if copy.digest not in by_digest or peer == self._keepers.own:
                 by_digest[copy.digest] = peer
-        latest: dict[str, _Found] = {}
+        self._tried_sealed, latest = set(self._awaiting_key), self._awaiting_key.copy()
         is_streaming = len(by_digest) == 1 and not self._is_caught_up
         for peer in by_digest.values():
             copy = copies[peer]
@@ -293,6 +299,7 @@ class RetainedSubscription(Subscription):
         for at, (topic, (version, signed, age_ms, peer)) in enumerate(latest.items(), 1):
             if not at % (8 * ROWS_PER_STEP):
                 await trio.lowlevel.checkpoint()
+            self._awaiting_key.pop(topic, None)
             try:
                 message = opened(keepers, signed, None if peer == keepers.own else peer, now_ms - age_ms)
                 if topic in validators.by_topic:
@@ -301,8 +308,7 @@ class RetainedSubscription(Subscription):
                 continue
             except SealedContentError:
                 if age_ms < life_ms(signed.data, signed.headers):
-                    keepers.counts["values_not_opened"] += 1
-                    self._put_notice(HistoryGap(1, _SEALED))
+                    self._leave_sealed(topic, (version, signed, age_ms, peer))
                 continue
             pause_s = 0.001
             while self._messages and not self._stays_half_empty(1, len(message.body) + message.headers.size_bytes):
@@ -317,6 +323,15 @@ class RetainedSubscription(Subscription):
                 if self._advance(topic, version, False, now_ms - age_ms) and had_value:
                     put(message)
         latest.clear()
+
+    def _leave_sealed(self, topic: str, found: _Found) -> None:
+        """A member that was off during a change of keys can get values first, so those are tried again."""
+        is_awaited = self._keepers.membership.sealer.awaits_key(found[1].data)
+        if topic not in self._tried_sealed:
+            self._keepers.counts["values_not_opened"] += 1
+            self._put_notice(HistoryGap(1, _SEALED, is_sealed=not is_awaited))
+        if is_awaited:
+            self._awaiting_key[topic] = found
 
     def _put_notice(self, notice: Lagged) -> None:
         self._items.append(notice)

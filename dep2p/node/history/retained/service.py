@@ -341,7 +341,7 @@ class RetainedValues:
                 stack.callback(pubsub.router_trace.close_reader, stack)
             keeps = start.keeps and self._follow(topic)
             asking = CopyQuestions(self._keepers, topic, lambda: self._kept, self._open if keeps else None)
-            values = RetainedSubscription(asking, self._running(), owner, buffer, is_resumed=bool(start.resume))
+            values = RetainedSubscription(asking, self._running(), owner, buffer, start)
             async with pubsub.announcing(topic, values) if is_live else values:
                 yield values
 

@@ -1,0 +1,1 @@
+"""``dep2p value`` and ``dep2p folder``."""

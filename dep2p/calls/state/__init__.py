@@ -1,0 +1,1 @@
+"""Shared values and folders. Both stand on retained values and streams, and run in the calling program."""
