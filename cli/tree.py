@@ -41,6 +41,7 @@ _TASKS: Final = {
         "queue": "commands.queue.admin",
         "stream": "commands.stream.send",
         "value": "commands.state.value",
+        "folder": "commands.state.folder",
         "session": "commands.session",
     },
     "Look around": {

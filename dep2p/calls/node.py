@@ -80,8 +80,19 @@ lazy from dep2p.calls.files.folders.exclusions import Exclusions
 lazy from dep2p.calls.files.sending import check_source, send_over
 lazy from dep2p.calls.files.transfer import FileTransfer, TransferStream, check_progress, local_path, source_path
 lazy from dep2p.calls.files.turns import line_of
-lazy from dep2p.calls.state.access import ValueAccess
+lazy from dep2p.calls.state.access import ValueAccess, check_state_name
+lazy from dep2p.calls.state.folders.following import FolderVersions, checked_sharers, followed_folder
+lazy from dep2p.calls.state.folders.sharing import share
+lazy from dep2p.calls.state.folders.status import read_status
+lazy from dep2p.calls.state.folders.types import (
+    FolderAccess,
+    FolderProgress,
+    FolderStatus,
+    FolderVersion,
+    Neighbourhood,
+)
 lazy from dep2p.calls.state.values import SharedValues
+lazy from dep2p.control.replies import PeerSummary, RealmSummary
 lazy from dep2p.protocols.messaging.file_transfer import PROTOCOL_NAME
 
 RequestHandler = Callable[[Request], Awaitable[bytes]]
@@ -93,6 +104,10 @@ _FOREIGN_OPTIONS: Final = {
     "qos": "the publisher chooses, by publish() or publish_reliably()",
 }
 """What to write in place of the options that `subscribe` has in NATS and paho."""
+
+
+def _ignore(_progress: object) -> None:
+    pass
 
 
 class Broadcast(NamedTuple):
@@ -680,6 +695,84 @@ class BaseNode[ReceiptT, StreamT: TransferStream, SubscriptionT, GatheringT, Top
         name with a dot, and ``TypeError`` for a type that JSON cannot be decoded to.
         """
         return SharedValues(self._value_access(realm), name, value_type)
+
+    async def share_folder(
+        self,
+        name: str,
+        path: Path | str,
+        *,
+        exclude: str | Sequence[str] = (),
+        realm: RealmChoice = None,
+        progress: "Callable[[FolderProgress], object] | None" = None,
+    ) -> "FolderVersion":
+        """Publish a folder, as it is now, as the new version of ``name`` (docs/howto/state.md). Returns when two
+        followers have it, or one if no other answers. It waits for that without a limit.
+
+        ``exclude`` is as for :meth:`send_file`. ``progress`` is a plain function that is called about twice a second.
+
+        Raises ``ValueError`` for a folder without files or beyond the limits, and ``OSError``. FileTransferError names
+        an entry that cannot travel or has changed meanwhile, or has the reason ``replaced`` after a later share. Also
+        raises what :meth:`publish` does with ``retain``.
+        """
+        check_progress(progress, "FolderProgress")
+        return await share(
+            self._folder_access(name, realm), source_path(path), Exclusions(exclude), progress or _ignore
+        )
+
+    def follow_folder(
+        self,
+        name: str,
+        directory: Path | str,
+        *,
+        sharer: str | Sequence[str] | None = None,
+        free_bytes_min: int = 256 << 20,
+        realm: RealmChoice = None,
+        progress: "Callable[[FolderProgress], object] | None" = None,
+    ) -> "AbstractAsyncContextManager[FolderVersions]":
+        """Keep the current version of a shared folder at ``directory/current`` while the block runs, yield each, and
+        serve it to other followers. Entering verifies the stored version, and needs no network.
+
+        ``sharer`` names the members whose versions it takes; by default it takes those of all that may publish them. A
+        version that would leave less than ``free_bytes_min`` on the disk is refused before it is fetched. After such an
+        error it keeps its version, logs and reports the error, and tries again within 30 seconds.
+
+        Raises AccessDeniedError, SealedContentError, ``ValueError`` if this node already follows the name, and
+        ``OSError`` for a directory that is in use, has another folder or a ``current`` of its own, and on Windows.
+        """
+        check_progress(progress, "FolderProgress")
+        if directory == "" or free_bytes_min < 0:
+            raise ValueError("follow_folder needs a directory, and a free_bytes_min that is not negative")
+        access, sharers = self._folder_access(name, realm), checked_sharers(sharer)
+        following = followed_folder(access, local_path(directory), sharers, free_bytes_min, progress or _ignore)
+        return access.values.hosted(following, f"follow_folder({name!r})")
+
+    async def folder_status(self, name: str, *, realm: RealmChoice = None) -> "FolderStatus":
+        """Return the shared version of a folder, and the last report of each follower. Raises as :meth:`retained`."""
+        return await read_status(self._folder_access(name, realm))
+
+    def _folder_access(self, name: str, realm: RealmChoice) -> "FolderAccess":
+        def stream(peer: PeerId, stream_name: str, body: bytes) -> AbstractAsyncContextManager[Any]:
+            return self.stream(peer, stream_name, body, realm=realm, open_timeout_s=15.0, idle_timeout_s=60.0)
+
+        def accept(stream_name: str) -> AbstractAsyncContextManager[Any]:
+            return self.accept(stream_name, realm=realm)
+
+        async def neighbourhood() -> "Neighbourhood":
+            own, peers, realms = await self._surroundings()
+            direct = [each.peer for each in peers if each.realms and any(not one.circuit for one in each.connections)]
+            return Neighbourhood(own, direct, all(each.member_kind == "leaf" for each in realms))
+
+        check_state_name(name)
+        names = partial(self._own_name, realm), partial(self._member_named, realm=realm)
+        return FolderAccess(name, self._value_access(realm), stream, accept, neighbourhood, *names)
+
+    @abstractmethod
+    async def _surroundings(self) -> "tuple[PeerId, Sequence[PeerSummary], Sequence[RealmSummary]]":
+        """Return this node's id, its connected peers and its realms."""
+
+    @abstractmethod
+    async def _own_name(self, realm: RealmChoice) -> str:
+        """Return this node's name in a realm's ledger, or ""."""
 
     def _value_access(self, realm: RealmChoice) -> "ValueAccess":
         def retain(topic: str, body: bytes, headers: Headers | None, expiry_s: float | None) -> Awaitable[object]:

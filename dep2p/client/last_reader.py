@@ -3,7 +3,8 @@
 import threading
 from typing import Any
 
-from dep2p.client.background import CALLING_THREAD, runs_in_trio, task_getter
+from dep2p.base.own_loop import runs_in_trio
+from dep2p.client.background import CALLING_THREAD, task_getter
 
 
 class LastReader:

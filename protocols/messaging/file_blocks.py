@@ -29,6 +29,7 @@ BLOCKS_MAX: Final = 1 << 18
 this suffices for a terabyte. What lies beyond it travels."""
 _BLOCK: Final = struct.Struct(">16sI")
 """How a list names a block: the beginning of its SHA-256, and its length."""
+BLOCK_NAME_BYTES: Final = _BLOCK.size
 _GAP: Final = struct.Struct(">QQ")
 """The offset and the length of bytes that must travel."""
 LIST_BYTES_MAX: Final = 4_000

@@ -198,6 +198,15 @@ def test_logs_write_texts_of_others_with_escapes() -> None:
 
 
 _PATHS_CHECKED = {
+    **dict.fromkeys(
+        (
+            "self._own / f'{each.tree.name}.manifest'",
+            "self._own / f'{name}.manifest'",
+            "self._own / name",
+            "self._versions / slot.tree.name",
+        ),
+        "a follower's slot: a hex id with a number, or an entry of a listing of its directory",
+    ),
     "folder / store.path.name": "the last component of the store's own path",
     "directory / offer.name": "protocols/messaging/file_names.py refuses every name that is not one component",
     "self._directory / offer.name": "the same",

@@ -101,6 +101,7 @@ UNREAD_FILES: Final = StoredFormat("an inbox's list of unread files", {"0.12.0":
 UNREAD_ENTRIES: Final = StoredFormat("an inbox's list of unread entries", {"0.16.0": 1, "0.17.0": 2}, "0.17.0")
 FILE_ORIGINS: Final = StoredFormat("an inbox's record of who sent a file", {"0.17.0": 1}, "0.17.0")
 FOLDER_MARK: Final = StoredFormat("an inbox's mark of a received folder", {"0.16.0": 1}, "0.16.0")
+FOLLOWED_FOLDER: Final = StoredFormat("a follower's record of a version", {"0.17.0": 1}, "0.17.0")
 TRACES: Final = StoredFormat("trace files", {"0.1.0": 1}, "0.1.0")
 TRACE_POSITIONS: Final = StoredFormat("a collector's positions.json", {"0.3.0": 1}, "0.3.0")
 TRACE_HOURS: Final = StoredFormat("a collector's hours.json and readers", {"0.4.0": 1}, "0.4.0")

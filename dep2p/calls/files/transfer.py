@@ -74,10 +74,10 @@ def source_path(path: Path | str) -> Path:
     return local_path(path)
 
 
-def check_progress(progress: object) -> None:
+def check_progress(progress: object, argument: str = "FileTransfer") -> None:
     """Refuse a progress callback that would fail, or would never run, in the middle of a transfer."""
     if progress is not None and (not callable(progress) or inspect.iscoroutinefunction(progress)):
-        raise WrongTypeError("progress must be a plain def that takes a FileTransfer")
+        raise WrongTypeError(f"progress must be a plain def that takes a {argument}")
 
 
 class TransferStream(Protocol):

@@ -8,7 +8,7 @@ from typing import Final
 
 import anyio
 
-from dep2p.client.background import runs_in_trio
+from dep2p.base.own_loop import runs_in_trio
 from dep2p.client.reconnection.outages import DaemonWatch
 from dep2p.control.errors import DaemonUnreachableError
 

@@ -430,3 +430,17 @@ async def test_a_program_sends_a_file(ann, bob):
         async with running("files", "receive_files", client=bob) as printed:
             await until(lambda: run("files", "send_file", client=ann, peer=peer))
             assert await printed.receive() == (Path("inbox/video.mkv"), await ann.peer_id())
+
+
+@with_clients
+async def test_values_and_a_folder_are_shared(ann, bob, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    async with running("state", "client.values", client=ann) as printed:
+        assert await printed.receive() == (120, True)
+        await bob.values("prices", int).delete("jam")
+        assert await printed.receive() == ("jam", None, True)
+    await anyio.Path("dist").mkdir()
+    await anyio.Path("dist/index.html").write_text("hello")
+    async with running("state", "follow_folder", client=bob) as printed:
+        await run("state", "share_folder", client=ann)
+        assert ((await printed.receive())[1] / "index.html").read_text() == "hello"
