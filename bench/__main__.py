@@ -14,7 +14,9 @@ import trio
 from bench.apps.benchmark import apps
 from bench.apps.folders import folders
 from bench.apps.last_values import last_values
+from bench.apps.shared_folder import shared_folder
 from bench.apps.subjects import subjects
+from bench.apps.values import values
 from bench.devices.benchmark import devices
 from bench.devices.thin import thin
 from bench.distance.benchmark import distance
@@ -76,6 +78,11 @@ BENCHES: Mapping[str, tuple[Callable[[Run], Awaitable[list[Result]]], str]] = {
     "upgrade": (upgrade, "five daemons under traffic go from the previous release to this tree, one at a time"),
     "stream": (stream, "bulk one way, against a py-libp2p stream"),
     "folders": (folders, "3,000 and 30,000 small files, ten large ones and a changed one, against rsync over ssh"),
+    "shared-folder": (shared_folder, "ten followers behind a sharer's slow uplink, against rsync over ssh to each"),
+    "values": (
+        values,
+        "1,000 and 10,000 keys: writing all, a replace and a first load, against NATS's key-value store",
+    ),
     "dial": (dial, "a fresh node to a usable connection, against py-libp2p host.connect"),
     "memory": (memory, "resident memory, idle and for each connected peer, against a py-libp2p host"),
     "footprint": (footprint, "the start of a daemon and of commands; a daemon's memory before and after a burst"),

@@ -110,7 +110,7 @@ async def folders(run: Run) -> list[Result]:
         for name, (count, size_bytes) in _FOLDERS.items():
             if run.effort is TINY:
                 count, size_bytes = max(2, count // 300), min(size_bytes, 2_000_000)
-            source = _written(root / name, count, size_bytes)
+            source = written_folder(root / name, count, size_bytes)
             rounds = await alternate(run, [partial(side.measure_folder, source) for side in (ours, theirs)])
             shutil.rmtree(source)
             first = _results(name, rounds, 0, {"/cpu": 0.67} if name == "large" else {"": 0.5, "/cpu": 0.5})
@@ -161,7 +161,7 @@ async def _connected_daemons(stack: AsyncExitStack) -> tuple[str, str, str]:
 
 
 async def _single_files(run: Run, root: Path, desk: str, worker: str) -> Result:
-    files = list(_written(root / "single", 5 if run.effort is TINY else _SINGLE_FILES, 2_000).rglob("*.png"))
+    files = list(written_folder(root / "single", 5 if run.effort is TINY else _SINGLE_FILES, 2_000).rglob("*.png"))
 
     async def echo(streams: AsyncIterator[ClientStream]) -> None:
         async for stream in streams:
@@ -206,33 +206,41 @@ async def _started_dep2p(stack: AsyncExitStack, root: Path, desk: str, worker: s
 
 
 async def _started_rsync(stack: AsyncExitStack, root: Path) -> _Side:
-    """Start an sshd on loopback that admits only a key made here, and one connection that each rsync shares."""
-    inbox, keys, port = root / "theirs", root / "ssh", servers.free_port()
-    inbox.mkdir()
+    (inbox := root / "theirs").mkdir()
+    ssh, host = await started_ssh(stack, root, "127.0.0.1")
+    return _Side(["rsync", "--recursive", "--times", "--fsync", "--rsh", shlex.join(ssh)], [f"{host}:{inbox}/"], inbox)
+
+
+async def started_ssh(
+    stack: AsyncExitStack, root: Path, address: str, *, server: Sequence[str] = (), client: Sequence[str] = ()
+) -> tuple[list[str], str]:
+    """Start an sshd that admits only a key made here, and one connection that each rsync shares. Return the command
+    and the host that use it. ``server`` and ``client`` are the words that run a command on each machine."""
+    keys, port = root / "ssh", servers.free_port()
     keys.mkdir()
     for name in ("host", "user"):
         await trio.run_process(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", keys / name])
-    (keys / "known").write_text(f"[127.0.0.1]:{port} {(keys / 'host.pub').read_text()}")
+    (keys / "known").write_text(f"[{address}]:{port} {(keys / 'host.pub').read_text()}")
     (keys / "sshd").write_text(
-        f"ListenAddress 127.0.0.1:{port}\nHostKey {keys}/host\nAuthorizedKeysFile {keys}/user.pub\nStrictModes no\n"
+        f"ListenAddress {address}:{port}\nHostKey {keys}/host\nAuthorizedKeysFile {keys}/user.pub\nStrictModes no\n"
         "UsePAM no\nPidFile none\nAuthenticationMethods publickey\nDisableForwarding yes\nLogLevel ERROR\n"
         f"SetEnv HOME={keys}\n"  # or rsync would pay for the user's .bashrc
     )
     if os.geteuid() == 0:
         await trio.Path("/run/sshd").mkdir(exist_ok=True)  # root's sshd needs it, and only its service creates it
-    sshd = await trio.lowlevel.open_process([_SSHD, "-D", "-e", "-f", keys / "sshd"], stdin=subprocess.DEVNULL)
+    sshd = await trio.lowlevel.open_process([*server, _SSHD, "-D", "-e", "-f", keys / "sshd"], stdin=subprocess.DEVNULL)
     stack.push_async_callback(_end, sshd)
     ssh = ["ssh", "-F", "none", "-p", str(port), "-i", f"{keys}/user", "-S", f"{keys}/shared"]
     ssh += ["-oIdentitiesOnly=yes", "-oBatchMode=yes", f"-oUserKnownHostsFile={keys}/known"]
-    host = f"{getpass.getuser()}@127.0.0.1"
-    connecting = [*ssh, "-M", "-N", "-oConnectionAttempts=30", host]
+    host = f"{getpass.getuser()}@{address}"
+    connecting = [*client, *ssh, "-M", "-N", "-oConnectionAttempts=30", host]
     shared = await trio.lowlevel.open_process(connecting, stdin=subprocess.DEVNULL)
     stack.push_async_callback(_end, shared)
     while not await trio.Path(keys / "shared").exists():
         if sshd.poll() is not None or shared.poll() is not None:
             raise WorkerError("sshd or ssh has ended at its start")
         await trio.sleep(0.1)
-    return _Side(["rsync", "--recursive", "--times", "--fsync", "--rsh", shlex.join(ssh)], [f"{host}:{inbox}/"], inbox)
+    return ssh, host
 
 
 async def _end(process: trio.Process) -> None:
@@ -241,7 +249,8 @@ async def _end(process: trio.Process) -> None:
         await process.wait()
 
 
-def _written(folder: Path, count: int, size_bytes: int) -> Path:
+def written_folder(folder: Path, count: int, size_bytes: int) -> Path:
+    """Fill a folder with random files."""
     for number in range(count):
         path = folder / f"plate{number // _FILES_PER_DIRECTORY}" / f"{number}.png"
         path.parent.mkdir(parents=True, exist_ok=True)

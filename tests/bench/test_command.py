@@ -70,6 +70,7 @@ NAMES = {
         for unit in ("", "/cpu", "/bytes")
     }
     | {"folders/single/cpu"},
+    "values": {f"values/{size}/{step}/cpu" for size in (1_000, 10_000) for step in ("write", "replace", "load")},
     "dial": {"dial", "dial/request"},
     "memory": {"memory/idle", "memory/peer"},
     "footprint": {
