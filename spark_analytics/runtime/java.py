@@ -290,8 +290,9 @@ def _launch(java: Java, memory: str, *, lean: bool) -> list[str]:
 
 
 def command_of(java: Java, main_class: str, *arguments: str, memory: str = "1g") -> list[str]:
-    """How to start another program of Spark's on this Java, such as the master or a worker of a cluster."""
-    return [*_launch(java, memory, lean=False), main_class, *arguments]
+    """How to start the master or a worker of a cluster on this Java."""
+    # They only schedule, so the optimising compiler would cost more than it saves.
+    return [*_launch(java, memory, lean=False), "-XX:TieredStopAtLevel=1", main_class, *arguments]
 
 
 def executor_home(java: Java, scratch: Path) -> Path:
