@@ -18,7 +18,9 @@ PARTS = {
     "howtos": ["tests/docs/howto", "--ignore=tests/docs/howto/test_commands_exist.py"],
     "examples": ["tests/examples"],
 }
-BROKEN: dict[str, str] = {}
+BROKEN = {
+    "tests/docs/howto/test_reverse_proxy.py::test_a_durable_reader_goes_on_with_a_rotated_token": "`confirm=0`",
+}
 """The tests whose programs need an upgrade step, each with words of that step in the changelog."""
 
 
