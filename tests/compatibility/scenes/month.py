@@ -69,7 +69,7 @@ def check_hub(scene):
     laptop.client.publish_reliably("shop.placed", ORDERS[4], realm="team").wait()
     with hub.feed("GET", "/v1/topics/shop.%3E/messages?realm=team&durable=books&confirm=0") as lines:
         assert read(lines, 3) == [*ORDERS[1:3], ORDERS[4]]
-    assert history(hub, "fleet", "sensors", "durable=database") == UNREAD, "a position that is a difference"
+    assert history(hub, "fleet", "sensors", "durable=database&confirm=0") == UNREAD, "a position that is a difference"
     hub.kill()
     laptop.kill()
 
