@@ -66,7 +66,7 @@ class SourceAnswer(Enum):
     IS_BUSY = b"w"
     """It has the version, and serves others first."""
     FETCHES = b"s"
-    """It lacks the version, and follows the folder without an error."""
+    """It lacks the version, is no leaf, and follows the folder without an error."""
     LACKS = b"-"
 
 

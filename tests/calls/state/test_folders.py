@@ -291,3 +291,20 @@ async def test_leaves_wait_for_their_hub_that_follows(autojump_clock, tmp_path):
             await office.share_folder("app", dist, progress=lambda each: served.append(each.done_bytes))
             await until_tag("one", *(tmp_path / each.peer_id for each in nodes))
     assert max(served) < 2.1 * 300_000
+
+
+async def test_connected_leaves_do_not_wait_for_each_other(autojump_clock, tmp_path):
+    async def keep_connected():
+        while True:
+            await one.ping(other.peer_id)
+            await trio.sleep(5)
+
+    async with open_fleet(2) as fleet, trio.open_nursery() as nursery:
+        one, other = fleet.leaves
+        await one.connect(other.listen_addrs()[0])
+        nursery.start_soon(keep_connected)
+        async with following((one, tmp_path / "one"), (other, tmp_path / "other")):
+            with trio.fail_after(60):
+                await fleet.hubs[0].share_folder("app", release(tmp_path / "dist", "new"))
+        assert tag_in(tmp_path / "one") == tag_in(tmp_path / "other") == "new"
+        nursery.cancel_scope.cancel()

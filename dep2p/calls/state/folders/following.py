@@ -49,7 +49,13 @@ class FolderFollower:
     """The tasks of one block."""
 
     def __init__(
-        self, access: FolderAccess, store: VersionStore, sharers: Sequence[str], progress: OnFolderProgress
+        self,
+        access: FolderAccess,
+        store: VersionStore,
+        sharers: Sequence[str],
+        progress: OnFolderProgress,
+        *,
+        is_leaf: bool,
     ) -> None:
         self.store = store
         self.shared: FollowedValues[SharedVersion] = FollowedValues(access.below(""), decoder_of(SharedVersion))
@@ -61,6 +67,7 @@ class FolderFollower:
         """The id of a version, and why the program cannot use it."""
         self.topic: str = ""
         self._access, self._sharers, self._progress = access, sharers, progress
+        self._is_leaf = is_leaf
         self._error = ""
         self._reported: FollowerState | None = None
         self._set_error("")
@@ -159,7 +166,8 @@ class FolderFollower:
         if text and text != self._error:
             _logger.warning("cannot update the folder %r: %s", self._access.name, one_line(str(cause or text)))
         self._error = text
-        self.source.lacking_answer = SourceAnswer.LACKS if text else SourceAnswer.FETCHES
+        # Leaves wait for a member that fetches, so two that said so would wait for each other.
+        self.source.lacking_answer = SourceAnswer.LACKS if text or self._is_leaf else SourceAnswer.FETCHES
         self.changed.pulse()
 
     def _state(self) -> FollowerState:
@@ -256,7 +264,8 @@ async def followed_folder(
     """See `Client.follow_folder`."""
     with closing(VersionStore(directory, access.name, free_bytes_min)) as store, unwrap_single():
         await in_steps(store.open())
-        follower, (own, direct, _) = FolderFollower(access, store, sharers, progress), await access.neighbourhood()
+        own, direct, is_leaf = await access.neighbourhood()
+        follower = FolderFollower(access, store, sharers, progress, is_leaf=is_leaf)
         follower.topic = access.below(f"members.{await access.own_name() or own}")
         try:
             async with (
