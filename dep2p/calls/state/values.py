@@ -10,7 +10,6 @@ import anyio
 from dep2p.base.arguments import WrongTypeError, check_text, checks_arguments, unchecked
 from dep2p.base.concurrency.exception_groups import first_error
 from dep2p.base.encoding.bodies import CONTENT_TYPE, decoder_of, encode_message
-from dep2p.base.mistake_warnings import warn_once
 from dep2p.base.shapes import is_mapping
 from dep2p.base.topic_patterns import has_wildcard
 from dep2p.calls.state.access import FOLDERS, ValueAccess, check_state_name
@@ -98,15 +97,18 @@ class SharedValues[T]:
         """Delete a key. It need not exist."""
         await self._access.retain(topic_of(self.name, key), b"", None, None)
 
-    async def get(self, key: str) -> T | None:
+    async def get(self, key: str, *, allow_old: bool = False) -> T | None:
         """Return the value of a key, or None. To read often, or to know whether a value is current, use `follow`.
 
-        If no other keeper answers, it reads this node's copy, and logs a warning once. Raises PeerNotFoundError without
-        a copy, SealedContentError, and InvalidBodyError for a value of the wrong type.
+        Raises PeerNotFoundError if no other keeper answers. With ``allow_old`` it then reads this node's copy, if there
+        is one. Also raises SealedContentError, and InvalidBodyError for a value of the wrong type.
         """
         found = await self._access.read(topic_of(self.name, key))
-        if not found.is_confirmed:
-            warn_once(f"the values {self.name!r} may be old: no other member that keeps them answers")
+        if not (found.is_confirmed or allow_old):
+            raise PeerNotFoundError(
+                f"no other member that keeps the values {self.name!r} answers, so this node's copy may be old: read it "
+                "with get(key, allow_old=True), or with follow()"
+            )
         return self._decoder.message(found[0]) if found else None
 
     @unchecked

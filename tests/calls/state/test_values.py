@@ -173,3 +173,17 @@ async def test_following_adds_to_the_scope_of_mqtt(autojump_clock, tmp_path):
             await office.publish("prices.jam", b"1", retain=True)
             await trio.sleep(30)
         assert set(kept(shop)) == {"prices.tea", "prices.jam", "lamp", "door"}
+
+
+async def test_get_gives_an_unconfirmed_answer_only_when_allowed(autojump_clock, tmp_path):
+    chain = Chain(tmp_path)
+    async with chain.open("office") as office, chain.open("shop", office) as shop:
+        await office.values("prices", int).set("tea", 1)
+        await until(lambda: kept(shop))
+        prices = shop.values("prices", int)
+        assert await prices.get("tea") == 1
+        isolate(chain.network, shop, [office])
+        for key in ("tea", "jam"):
+            with pytest.raises(PeerNotFoundError, match="allow_old=True"):
+                await prices.get(key)
+        assert [await prices.get(key, allow_old=True) for key in ("tea", "jam")] == [1, None]
