@@ -77,6 +77,8 @@ class CopyQuestions:
             return DescribedCopies(self.own(), True)
         if (kept := self._kept()) is not None and self._has_some(kept[0]):
             return DescribedCopies(self.own(), False)
+        if is_live and is_awaited and keepers.stands_alone():  # a subscription cannot raise, and must not stall
+            return DescribedCopies(self.own(), False)
         raise no_keeper_error(self.topic, errors) if keepers.has_met else no_member_error()
 
     def _has_some(self, copy: "ValueCopy") -> bool:

@@ -131,6 +131,11 @@ class Keepers:
         """Whether this node can tell that no other member keeps values. A leaf would have to ask its hub."""
         return self.has_met and not self.membership.topology.is_leaf and not self.announced()
 
+    def stands_alone(self) -> bool:
+        """Whether this node works without the others: it has a copy, or is a full member that has started offline."""
+        is_offline = not (self.has_met or self.membership.topology.is_leaf)
+        return self.includes_own or (is_offline and self._may_stand_alone)
+
     async def _wait_for_first_member(self) -> None:
         """A node that is still dialing must not take itself for the whole realm. Raises PeerNotFoundError."""
         if self.pubsub.hubs.is_starting:

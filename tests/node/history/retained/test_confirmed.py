@@ -89,3 +89,15 @@ async def test_caught_up_comes_again_when_the_confirmation_changes(autojump_cloc
             await office.publish("x", b"new", retain=True)
             chain.network.heal()
             assert await all_of(messages, 120) == [b"new", CaughtUp(0)]
+
+
+async def test_a_subscriber_that_starts_offline_with_a_disk_is_not_kept_waiting(autojump_clock, tmp_path):
+    chain = Chain(tmp_path)
+    async with chain.open("office") as office, chain.open("shop", office):
+        await trio.sleep(10)
+    async with chain.open("shop", office) as shop, shop.subscribe("x", retained=True) as messages:
+        assert await all_of(messages, 30) == [CaughtUp(0, is_confirmed=False)]
+        async with chain.open("office") as office:
+            await office.publish("x", b"1", retain=True)
+            await shop.connect(office.listen_addrs()[0])
+            assert await all_of(messages, 60) == [b"1", CaughtUp(0)]
