@@ -13,6 +13,7 @@ ValueKind = Literal["auto", "text", "number", "json"]
 
 _DELIMITERS: Final = ",;\t"
 _NUMBER: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-]?[0-9]{1,3})?")
+_GROUPED: Final = re.compile(r"-?[1-9][0-9]{0,2}\.[0-9]{3}")
 _NUMBER_MARKS: Final = str.maketrans("", "", " \u00a0\u202f.,'\u2019+-\u2212()%$€£¥")
 
 
@@ -79,13 +80,15 @@ def values_of_json(text: str, layout: CsvLayout, check_key: Callable[[str], obje
 
 def values_of_csv(text: str, layout: CsvLayout, check_key: Callable[[str], object]) -> dict[str, object]:
     """Return the value in each row by its key. Raises ``ValueError``."""
-    rows = _rows(text)
+    delimiter, rows = _rows(text)
     if not rows:
         return {}
     key_at, value_at = _columns(rows[0], layout)
     if _has_header(rows, value_at, layout):
         rows = rows[1:]
     kind = _kind_of(rows, value_at) if layout.kind == "auto" else layout.kind
+    if layout.kind == "auto" and kind == "number" and delimiter != ",":
+        _check_points(rows, value_at)
     values: dict[str, object] = {}
     lines: dict[str, int] = {}
     for line, cells in rows:
@@ -102,23 +105,23 @@ def values_of_csv(text: str, layout: CsvLayout, check_key: Callable[[str], objec
     return values
 
 
-def _rows(text: str) -> list[_Row]:
-    """Return the rows that are not empty, without the columns that are. Excel may name the delimiter in line 1."""
+def _rows(text: str) -> tuple[str, list[_Row]]:
+    """Return the delimiter, which Excel may name in line 1, and the table without its empty rows and columns."""
     first, _, rest = text.partition("\n")
     is_named = len(first) == len("sep=;") and first.startswith("sep=")
     text = f"\n{rest}" if is_named else text
-    tables: list[list[_Row]] = []
+    tables: list[tuple[str, list[_Row]]] = []
     errors: list[ValueError] = []
     # The delimiter that is most frequent in the first line goes first, so that its fault is the one reported.
     top = text.lstrip().partition("\n")[0]
     for delimiter in first[-1] if is_named else sorted(_DELIMITERS, key=lambda each: -top.count(each)):
         try:
-            tables.append(_table(text, delimiter))
+            tables.append((delimiter, _table(text, delimiter)))
         except ValueError as error:
             errors.append(error)
     if not tables:
         raise errors[0]
-    if any(each != tables[0] for each in tables):
+    if any(rows != tables[0][1] for _, rows in tables):
         raise ValueError("more than one of comma, semicolon and tab could separate the columns: add a first line sep=;")
     return tables[0]
 
@@ -170,6 +173,16 @@ def _has_header(rows: list[_Row], value_at: int, layout: CsvLayout) -> bool:
     if has_word and len(rows) > 1 and _resembles_number(rows[1].cells[value_at]):
         return True
     raise ValueError(f"cannot tell whether line {rows[0].line} names the columns: add --header or --no-header")
+
+
+def _check_points(rows: list[_Row], value_at: int) -> None:
+    """Spreadsheets avoid the comma as a delimiter where it is the decimal mark, and there 1.250 is above a thousand."""
+    pointed = [(line, cells[value_at]) for line, cells in rows if "." in cells[value_at]]
+    if pointed and all(_GROUPED.fullmatch(cell) for _, cell in pointed):
+        raise ValueError(
+            f"line {pointed[0][0]}: the point in {pointed[0][1]!r} could separate thousands. If so, remove those "
+            "points, and otherwise add --type number"
+        )
 
 
 def _kind_of(rows: list[_Row], value_at: int) -> ValueKind:

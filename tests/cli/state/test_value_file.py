@@ -30,6 +30,13 @@ def test_each_form_gives_the_same_values(tmp_path, content, layout):
     assert load(tmp_path, content, **layout) == {"tea": b"1.10", "007": b"90"}
 
 
+@pytest.mark.parametrize(
+    ("content", "layout"), [("a,1.250", {}), ("a;1.250\nb;0.5", {}), ("a;1.250", {"kind": "number"})]
+)
+def test_three_decimals_are_taken_where_the_point_is_clear(tmp_path, content, layout):
+    assert load(tmp_path, content, **layout)["a"] == b"1.250"
+
+
 def test_text_stays_text(tmp_path):
     assert load(tmp_path, "a,007\nb,1e3\n", kind="text", has_header=False) == {"a": b"007", "b": b"1e3"}
     assert load(tmp_path, "id,city\na,Bern\nb,true\n", has_header=True) == {"a": b"Bern", "b": b"true"}
@@ -41,6 +48,7 @@ def test_text_stays_text(tmp_path):
         ("", "a.csv", "has no values"),
         ("{}", "a.json", "has no values"),
         ("sku;price\ntea;1,20\n", "a.csv", "line 2: '1,20' is not a plain number"),
+        ("sku;price\ntea;990\nbike;1.250\n", "a.csv", "line 3: the point in '1.250' could separate thousands"),
         ("tea,1\njam,n/a\n", "a.csv", "line 2: 'n/a'"),
         ("tea,1\njam,\n", "a.csv", "line 2: 'jam' has no value"),
         ("tea,1\n\ntea,2\n", "a.csv", "line 3: the key 'tea' is also in line 1"),
