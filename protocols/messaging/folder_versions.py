@@ -49,7 +49,7 @@ class SharedVersion(Struct, frozen=True):
     """What a follower without any version takes while nobody has this one."""
 
 
-class FollowerState(Struct, frozen=True):
+class FollowerReport(Struct, frozen=True):
     """The value of ``folders.NAME.members.MEMBER``."""
 
     version: Annotated[str, Meta(max_length=64)] | None = None

@@ -24,7 +24,7 @@ from dep2p.calls.state.folders.types import FolderAccess, FolderVersion, OnFolde
 from dep2p.calls.state.view import FollowedValues, followed
 from dep2p.errors import AccessDeniedError, Dep2pError
 from dep2p.errors.outside_text import one_line, sendable
-from dep2p.protocols.messaging.folder_versions import FollowerState, SharedVersion, SourceAnswer
+from dep2p.protocols.messaging.folder_versions import FollowerReport, SharedVersion, SourceAnswer
 from dep2p.types import PeerId, parse_peer_id
 
 _ASK_AGAIN_S: Final = 1.0
@@ -69,7 +69,7 @@ class FolderFollower:
         self._access, self._sharers, self._progress = access, sharers, progress
         self._is_leaf = is_leaf
         self._error = ""
-        self._reported: FollowerState | None = None
+        self._reported: FollowerReport | None = None
         self._set_error("")
 
     # The version
@@ -170,14 +170,14 @@ class FolderFollower:
         self.source.lacking_answer = SourceAnswer.LACKS if text or self._is_leaf else SourceAnswer.FETCHES
         self.changed.pulse()
 
-    def _state(self) -> FollowerState:
+    def _state(self) -> FollowerReport:
         intact, error = self.store.intact(), self._error
         if intact is not None:
             error = error or (self.program_error[1] if self.program_error[0] == intact.id else "")
         elif self.store.current is not None:
             error = error or "its current version is damaged, and is being fetched again"
         version, since_s = (None, None) if intact is None else (intact.id, self.store.since_s)
-        return FollowerState(version, since_s, sendable(error, _ERROR_BYTES_MAX), not self.is_over)
+        return FollowerReport(version, since_s, sendable(error, _ERROR_BYTES_MAX), not self.is_over)
 
     async def report(self) -> None:
         """Store this follower's state if it has changed. Raises only AccessDeniedError."""

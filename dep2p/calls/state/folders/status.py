@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from dep2p.base.encoding.bodies import decode_body
 from dep2p.calls.state.folders.types import FolderAccess, FolderStatus, FollowerStatus
 from dep2p.errors import InvalidBodyError
-from dep2p.protocols.messaging.folder_versions import FollowerState, SharedVersion, id_of
+from dep2p.protocols.messaging.folder_versions import FollowerReport, SharedVersion, id_of
 from dep2p.topic_types import TopicMessage
 
 
@@ -15,9 +15,9 @@ def followers_in(access: FolderAccess, messages: Iterable[TopicMessage], version
     for each in messages:
         if each.topic.startswith(prefix):
             try:
-                state = decode_body(each, FollowerState)
+                state = decode_body(each, FollowerReport)
             except InvalidBodyError:
-                state = FollowerState(error="its report cannot be read")
+                state = FollowerReport(error="its report cannot be read")
             member, is_behind = each.topic.removeprefix(prefix), state.version != version
             found.append(
                 FollowerStatus(

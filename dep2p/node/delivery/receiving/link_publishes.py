@@ -11,7 +11,7 @@ from dep2p.errors import ProtocolError
 from dep2p.node.delivery.arrival import Arrival, ArrivalReader, message_of_record
 from dep2p.node.delivery.base.signatures import SignedRecords
 from dep2p.node.delivery.receiving.announcer import ANNOUNCEMENT_S
-from dep2p.node.delivery.receiving.inbound_link import InboundLink
+from dep2p.node.delivery.receiving.inbound_link import DeliveryLink
 from dep2p.protocols.delivery.lanes import PARCEL_LANES
 from dep2p.protocols.delivery.records import RECORDS_MAX, TopicRecord, decode_records
 from dep2p.protocols.wire.frame import Frame
@@ -20,7 +20,7 @@ from dep2p.types import PeerId, peer_id_bytes
 _BATCH_BYTES: Final = 1 << 20
 
 
-async def take_publishes(link: InboundLink, readers: ArrivalReader, frame: Frame) -> None:
+async def take_publishes(link: DeliveryLink, readers: ArrivalReader, frame: Frame) -> None:
     """Deliver a frame of publishes together with those that wait behind it, so that they share commits."""
     arrivals, window = list[Arrival](), link.window
     assert window is not None
@@ -39,7 +39,7 @@ async def take_publishes(link: InboundLink, readers: ArrivalReader, frame: Frame
     link.acks.report()
 
 
-def _read(link: InboundLink, readers: ArrivalReader, frame: Frame, arrivals: list[Arrival]) -> int:
+def _read(link: DeliveryLink, readers: ArrivalReader, frame: Frame, arrivals: list[Arrival]) -> int:
     """Decode a frame, and append the publishes that are no duplicates to ``arrivals``. Raises ProtocolError.
 
     Returns the bytes of all its messages, including the duplicates.
@@ -66,7 +66,7 @@ def _read(link: InboundLink, readers: ArrivalReader, frame: Frame, arrivals: lis
     return size
 
 
-def _original_author(link: InboundLink, record: TopicRecord) -> tuple[PeerId, bytes]:
+def _original_author(link: DeliveryLink, record: TopicRecord) -> tuple[PeerId, bytes]:
     """Return the author of a record that this node or a holder passes on, and its id's bytes. Raises ProtocolError."""
     if link.peer != link.context.gate.rights.own and link.lane not in PARCEL_LANES:
         raise ProtocolError("a record has a field that a node may send only to itself")
@@ -76,7 +76,7 @@ def _original_author(link: InboundLink, record: TopicRecord) -> tuple[PeerId, by
         raise ProtocolError("the author of a record is no peer id") from None
 
 
-async def _deliver(link: InboundLink, readers: ArrivalReader, arrivals: list[Arrival]) -> None:
+async def _deliver(link: DeliveryLink, readers: ArrivalReader, arrivals: list[Arrival]) -> None:
     """Give the publishes to the readers. The batch is cut before each one that must be announced."""
     announcer, start = link.announcer, 0
     for index, each in enumerate(arrivals if arrivals[0].number <= announcer.until else ()):

@@ -14,7 +14,7 @@ from dep2p.base.concurrency.coroutines import final_result
 from dep2p.base.handler_path import handler_failures
 from dep2p.base.lateness import LateMessageError, is_late
 from dep2p.errors import HandlerError, SealedContentError, StreamClosedError
-from dep2p.node.delivery.receiving.inbound_link import InboundLink, RealmReceivers
+from dep2p.node.delivery.receiving.inbound_link import DeliveryLink, RealmReceivers
 from dep2p.node.delivery.suspects import KILLED, SendPlace, Suspects
 from dep2p.node.messaging.handlers import HandlerAwayError, HandlerDiedError, NotifyEntry
 from dep2p.protocols.delivery.outcome_codes import TOO_LATE, MessageOutcome, OutcomeCode, handler_failure
@@ -36,13 +36,13 @@ LEFT: Final = MessageOutcome(OutcomeCode.PENDING, "the app behind the handler ha
 class LinkSends:
     """The sends of one link. It remembers the last headers that it has parsed, and whose sender had the right."""
 
-    def __init__(self, link: InboundLink, receivers: RealmReceivers, payloads: PayloadReader) -> None:
+    def __init__(self, link: DeliveryLink, receivers: RealmReceivers, payloads: PayloadReader) -> None:
         self.headers: HeaderMap | None = None
         self.name: str = ""
         """The handler's name in `headers`; empty if they belong to a publish of release 0.4.0."""
         self._app: Headers = {}
         """The program's own among `headers`."""
-        self._link: InboundLink = weakref.proxy(link)  # a cycle would keep an ended connection in memory
+        self._link: DeliveryLink = weakref.proxy(link)  # a cycle would keep an ended connection in memory
         self._context, self._peer = link.context, link.peer
         self._inbox, self._acks, self._announcer = link.inbox, link.acks, link.announcer
         self._counters = link.context.counts
@@ -97,7 +97,7 @@ class LinkSends:
 
     # Any other send
 
-    async def take(self, link: InboundLink, number: int, what: Frame | HeaderMap, content: bytes) -> None:
+    async def take(self, link: DeliveryLink, number: int, what: Frame | HeaderMap, content: bytes) -> None:
         """Check a send of ``link``, call its handler, and record the result. Raises ProtocolError."""
         window, size = link.window, len(content)
         assert window is not None
