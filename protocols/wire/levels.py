@@ -28,6 +28,8 @@ FILE_BLOCKS: Final = 17
 """The sender of a file lists its blocks on request, and offers its checksum after the verdict ``exists``."""
 FOLDER_LINKS: Final = 17
 """The receiver of a folder takes an ENTRY that is a link."""
+SPARE_KEEPERS: Final = 17
+"""A keeper of retained values that serves no MQTT also announces the name ``spare``. Older members ignore it."""
 CONFIRMED_VALUES: Final = 17
 """A daemon's ``caught_up`` says whether retained values are confirmed, its gaps have ``is_sealed``, and a
 subscription to such values takes ``keep``."""

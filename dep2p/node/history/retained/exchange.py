@@ -70,6 +70,8 @@ _FILLING_ROUND_TRIPS: Final = 6
 _SUBACK_WAIT_S: Final = 15.0
 _PAGE_S: Final = 15.0
 """A keeper sends wanted values by itself. One that it has replaced meanwhile never comes."""
+_PACED_S: Final = 1.0
+"""A page for a member behind a router is to fill its link for about this long."""
 _LOOK_S: Final = 0.2
 _RECORDS_S: Final = 10.0
 """A leaf gives the logs this long to bring its missing values, so that it seldom pays for one twice."""
@@ -131,6 +133,8 @@ class ValueExchange:
         self._filling = _Filling(keepers)
         self._progress = WaitQueue()
         self._has_chosen = False
+        self._has_spares = False
+        """Whether the choice depends on which partners answer."""
 
     def is_filling(self) -> bool:
         """Whether a new or restarted copy still fetches what its partners have."""
@@ -220,7 +224,7 @@ class ValueExchange:
             ranked = await keepers.ranked(">")
             others = [each for each in ranked if each != keepers.own and each not in self._unwilling] or announced
             # The best keepers may be up, and yet out of this node's reach.
-            chosen = [*others[: keepers.copies], *(hub for hub in self._topology.hubs() if hub in announced)]
+            chosen = [*self._best_of(others), *(hub for hub in self._topology.hubs() if hub in announced)]
             before, self._chosen = self._chosen, {}
             for peer in before:
                 self._topology.release(peer, RETAINED)
@@ -238,6 +242,17 @@ class ValueExchange:
                     partner.request_comparison()
             await changed.wait()
             await trio.sleep(_REVIEW_S)
+
+    def _best_of(self, others: Sequence[PeerId]) -> Sequence[PeerId]:
+        """Return the partners to choose. Spare keepers are among them only while no better one answers."""
+        best, usual = others[: self._keepers.copies], self._keepers.without_spares(others)[: self._keepers.copies]
+        self._has_spares = best != usual
+        return best if all(each in self._partners and self._partners[each].failures for each in usual) else usual
+
+    def _note_failures(self, partner: Partner, failures: int) -> None:
+        if self._has_spares and bool(failures) != bool(partner.failures):
+            self._keepers.note_change()
+        partner.failures = failures
 
     def _partner(self, peer: PeerId) -> Partner:
         if peer not in self._partners:
@@ -311,7 +326,8 @@ class ValueExchange:
                 try:
                     await self._take_turn(peer, partner)
                 except Dep2pError as error:
-                    partner.state, partner.failures = PartnerState.BACKING_OFF, partner.failures + 1
+                    partner.state = PartnerState.BACKING_OFF
+                    self._note_failures(partner, partner.failures + 1)
                     self._progress.wake_all()
                     if peer in self._keepers.announced():
                         self._keepers.counts["repairs_failed"] += 1
@@ -323,7 +339,7 @@ class ValueExchange:
                         _logger.info("cannot exchange retained values with %s: %s", peer, one_line(str(error)))
                     await trio.sleep(min(partner.failures, _RETRY_MAX_S))
                 else:
-                    partner.failures = 0
+                    self._note_failures(partner, 0)
         finally:
             del self._partners[peer]
             self._progress.wake_all()
@@ -367,17 +383,22 @@ class ValueExchange:
             if (value := self._table.get(topic)) is not None and self._may_hold(peer, value):
                 values.append(value)
         values = [each for each in values if not self._copy.exceeds(each, partner.bytes_max)]
-        rows = self._copy.page_of(values, partner.bytes_max)
+        paced_bytes = partner.paced_bytes if self._keepers.is_behind_router(peer) and not partner.is_leaf else 0
+        rows = self._copy.page_of(values, partner.bytes_max, paced_bytes)
         partner.send(values[len(rows) :])
+        size_bytes = sum(len(each.envelope) + len(each.data) for each in values[: len(rows)])
+        began_s = trio.current_time()
         try:
             await self._keepers.ask(peer, PutValues(rows, is_repair=True), ValuesPut)
         except MessageTooLargeError:
-            partner.bytes_max = sum(len(each.envelope) + len(each.data) for each in values[: len(rows)])
+            partner.bytes_max = size_bytes
             if len(rows) > 1:
                 partner.send(values)
         except Dep2pError:
             partner.send(values)
             raise
+        else:
+            partner.pace(size_bytes, trio.current_time() - began_s, self._topology.timeout_s(_PACED_S, 1, peer))
 
     async def _compare_with(self, peer: PeerId, partner: Partner, *, is_mutual: bool) -> None:
         """Find the values that only the partner has, and ask for them. ``is_mutual``: it is to do the same."""

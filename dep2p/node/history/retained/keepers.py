@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
+from itertools import batched
 from typing import Final
 
 import trio
@@ -26,6 +27,8 @@ lazy from dep2p.protocols.capture.retained_wire import KeeperRequest
 RETAINED: Final = "$dep2p/retained"
 """The name of the request, and the kind of a keeper's announcement."""
 KEEPERS_QUERY: Final = MemberQuery("group", "", RETAINED)
+SPARE: Final = "spare"
+"""The second name in the announcement of a keeper that has its copy only for its own readers, unless it is dialable."""
 COPIES: Final = 2
 """The number of keepers that an author, a reader or another keeper talks to. A leaf talks to one."""
 _MEETING_S: Final = 5.0
@@ -184,6 +187,18 @@ class Keepers:
         await self._wait_for_first_member()
         return await self.ranked(topic)
 
+    def is_behind_router(self, peer: PeerId) -> bool:
+        """Whether this full member knows another as one that nobody can dial, so that its link may be thin."""
+        topology = self.membership.topology
+        return not (topology.is_leaf or topology.is_dialable(peer) or peer in topology.hubs())
+
+    def without_spares(self, ranked: Sequence[PeerId]) -> Sequence[PeerId]:
+        """Leave out the spare keepers, if another remains. Each is to carry only its own copy over its link."""
+        announced = self.membership.announced(RETAINED)
+        spares = set(filter(self.is_behind_router, announced.get(SPARE, ())))
+        keeping = {*announced.get(">", ()), *[self.own] * self.includes_own} - spares
+        return ranked if keeping.isdisjoint(ranked) else [each for each in ranked if each not in spares]
+
     def same_keepers(self, topic: str) -> Callable[[str], bool]:
         """Return a test for the topics that `ranked` would now treat like ``topic``: the same members may read them."""
         topology, allows = self.membership.topology, self.membership.rights.allows
@@ -212,12 +227,13 @@ class Keepers:
         self, ranked: Sequence[PeerId], request: "KeeperRequest", reply: type[S], *, with_own: bool = True
     ) -> tuple[dict[PeerId, S], list[Dep2pError]]:
         """Return the replies of the first of ``ranked`` that answer, and ``with_own`` that of this node if it is a
-        keeper. Without any reply, return the errors."""
+        keeper. Spare keepers come last, in a turn of their own. Without any reply, return the errors."""
         errors: list[Dep2pError] = []
-        for at in range(0, min(len(ranked), _TRIED_MAX) or 1, self.copies):
-            peers = list(
-                dict.fromkeys([*ranked[at : at + self.copies], *[self.own] * (self.includes_own and with_own)])
-            )
+        first = self.without_spares(ranked)
+        groups = first, [each for each in ranked if each not in first]
+        turns = [turn for each in groups for turn in batched(each, self.copies, strict=False)]
+        for turn in turns[: _TRIED_MAX // self.copies] or [()]:
+            peers = list(dict.fromkeys([*turn, *[self.own] * (self.includes_own and with_own)]))
             replies, failed = await ask_all(peers, lambda peer: self.ask(peer, request, reply))
             if replies:
                 return {peer: replies[peer] for peer in peers if peer in replies}, []

@@ -15,6 +15,7 @@ A failed turn leaves its work in place, so the same state is chosen again after 
 import math
 from collections.abc import Iterable
 from enum import Enum, auto
+from typing import Final
 
 import trio
 
@@ -22,6 +23,9 @@ from dep2p.node.history.retained.leaf_share import LeafShare
 from dep2p.node.history.retained.table import KeptValue
 from dep2p.protocols.capture.key_set import KeySet
 from dep2p.types import PeerId
+
+_PACED_BYTES_MIN: Final = 8_192
+_PACED_GROWTH: Final = 4
 
 
 class PartnerState(Enum):
@@ -64,6 +68,8 @@ class Partner:
         self.unsent: dict[str, None] = {}
         self.bytes_max: int = 0
         """The size of a page that it has refused since their last comparison, so its limit is lower; 0: none."""
+        self.paced_bytes: int = _PACED_BYTES_MIN
+        """The size of the next page if it is behind a router."""
 
         self.compare_at_s: float = math.inf
         self.must_ask: bool = False
@@ -97,6 +103,11 @@ class Partner:
         for value in values:
             self.unsent[value.topic] = None
         self.woken.set()
+
+    def pace(self, sent_bytes: int, took_s: float, wanted_s: float) -> None:
+        """Size the next page so that it takes ``wanted_s``, and other traffic on a thin link waits no longer."""
+        fitting = sent_bytes * wanted_s / max(took_s, wanted_s / _PACED_GROWTH)
+        self.paced_bytes = max(_PACED_BYTES_MIN, int(fitting))
 
     def make_comparison_due(self) -> None:
         """Have both copies compared, each with the other, if this node has chosen the partner."""

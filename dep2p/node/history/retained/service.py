@@ -19,7 +19,7 @@ from dep2p.errors import Dep2pError, HandlerError, NotInRealmError, PeerNotFound
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_names import check_topic_length
-from dep2p.node.history.retained.keepers import COPIES, KEEPERS_QUERY, RETAINED, Keepers, ValueNews
+from dep2p.node.history.retained.keepers import COPIES, KEEPERS_QUERY, RETAINED, SPARE, Keepers, ValueNews
 from dep2p.node.messaging.service import Messaging
 from dep2p.node.pubsub.service import PubSub
 from dep2p.node.pubsub.subscription import Subscription, SubscriptionOwner
@@ -90,6 +90,7 @@ class RetainedValues:
         self._store = store
         self._is_able = limits.retained_items_max > 0 and not store.is_shared
         self._must_keep = False
+        self._serves_site = False
         self._site_scope: tuple[str, ...] = ()
         self._followed: set[str] = set()
         """The two parts of a leaf's scope: what MQTT has set, and what programs have followed since the start."""
@@ -181,9 +182,13 @@ class RetainedValues:
                 self._kept = copy, exchange
                 self._keepers.includes_own = True
                 self._running().start_soon(run_contained, exchange.run, "the repair of retained values")
-                if not self._membership.topology.is_leaf and self._membership.announce(RETAINED, [">"]):
-                    self._keepers.counts["announcements_failed"] += 1
+                self._announce()
             return self._kept
+
+    def _announce(self) -> None:
+        names = [">"] if self._serves_site else [">", SPARE]
+        if not self._membership.topology.is_leaf and ">" in self._membership.announce(RETAINED, names):
+            self._keepers.counts["announcements_failed"] += 1
 
     async def drain(self) -> None:
         """Give the last changes a moment to reach other keepers."""
@@ -203,7 +208,9 @@ class RetainedValues:
 
     def keep(self, scope: Collection[str] = (">",)) -> None:
         """Keep the values that this node may read, even if no member can dial it. A leaf keeps those of the scope."""
-        self._site_scope = tuple(scope)
+        self._site_scope, was_spare, self._serves_site = tuple(scope), not self._serves_site, True
+        if was_spare and self._kept is not None:
+            self._announce()
         self._apply_scope()
 
     def _follow(self, topic: str) -> bool:

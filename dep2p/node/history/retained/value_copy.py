@@ -245,10 +245,11 @@ class ValueCopy:
             < min(len(value.envelope) + len(value.data) + _PAGE_HEAD_BYTES, self._keepers.limits.message_bytes_max)
         )
 
-    def page_of(self, values: Iterable[KeptValue], bytes_max: int = 0) -> list[ValueRow]:
-        """Return the rows of the first values that fit into one request or reply. ``bytes_max``: as in `exceeds`."""
+    def page_of(self, values: Iterable[KeptValue], bytes_max: int = 0, paced_bytes: int = 0) -> list[ValueRow]:
+        """Return the rows of the first values that fit into one request or reply, and into ``paced_bytes`` unless
+        that is 0. ``bytes_max``: as in `exceeds`."""
         rows: list[ValueRow] = []
-        room, now_ms = min(self._page_bytes, bytes_max // 2 or self._page_bytes), wall_ms()
+        room, now_ms = min(filter(None, (self._page_bytes, bytes_max // 2, paced_bytes)), default=0), wall_ms()
         for value in values:
             room -= len(value.envelope) + len(value.data) + _ROW_BYTES
             if rows and (room < 0 or len(rows) == PAGE_ITEMS):
