@@ -3,9 +3,11 @@
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
+from decimal import Decimal
 from typing import Any, Final, NamedTuple, cast
 
 import anyio
+import msgspec
 
 from dep2p.base.arguments import WrongTypeError, check_text, checks_arguments, unchecked
 from dep2p.base.concurrency.exception_groups import first_error
@@ -77,7 +79,9 @@ class SharedValues[T]:
         self._decoder = decoder_of(value_type)
 
     def _encoded(self, key: str, value: T) -> _EncodedValue:
-        encoded = _EncodedValue(topic_of(self.name, key), *encode_message(cast(Any, value), None))
+        # In a body a Decimal is a JSON string, which a reader of floats would drop.
+        plain = msgspec.Raw(str(value)) if isinstance(value, Decimal) and value.is_finite() else value
+        encoded = _EncodedValue(topic_of(self.name, key), *encode_message(cast(Any, plain), None))
         if not encoded.body:
             raise ValueError(f"the value of {key[:80]!r} is empty, which would delete it: call delete() for that")
         try:

@@ -1,6 +1,7 @@
 """Shared values: what a write refuses, and what a view shows, also offline."""
 
 import random
+from decimal import Decimal
 
 import pytest
 import trio
@@ -187,3 +188,11 @@ async def test_get_gives_an_unconfirmed_answer_only_when_allowed(autojump_clock,
             with pytest.raises(PeerNotFoundError, match="allow_old=True"):
                 await prices.get(key)
         assert [await prices.get(key, allow_old=True) for key in ("tea", "jam")] == [1, None]
+
+
+async def test_a_decimal_is_a_number_with_all_its_digits(autojump_clock, tmp_path):
+    async with Chain(tmp_path).open("office") as office:
+        await office.values("prices", Decimal).set("tea", Decimal("1.20"))
+        assert kept(office) == {"prices.tea": b"1.20"}
+        assert await office.values("prices", float).get("tea") == 1.2
+        assert str(await office.values("prices", Decimal).get("tea")) == "1.20"
