@@ -95,7 +95,10 @@ def share_folder(
     except ValueError as error:
         raise CliError(str(error), "D1001") from None
     except FileTransferError as error:
-        raise CliError(str(error), "D6006", tries=(f"dep2p folder status {name}",)) from None
+        remedy = (
+            f"dep2p folder share {name} FOLDER --exclude PATTERN" if error.skipped else f"dep2p folder status {name}"
+        )
+        raise CliError(str(error), "D6006", tries=(remedy,)) from None
     finally:
         bar.clear()
     if run.json:
@@ -148,6 +151,7 @@ def follow_folder(
                     run.warn(f"warning: {error}")
                     versions.report_error(version, error)
 
+    run.wait_for_daemon()
     try:
         run.with_client(follow)
     finally:
@@ -167,7 +171,8 @@ async def _failure_of(words: list[str], name: str, version: "FolderVersion") -> 
 
 
 def _row(each: "FollowerStatus") -> list[str]:
-    state = ("behind" if each.is_behind else "current") + ("" if each.is_following else ", stopped")
+    state = "behind" if each.is_behind else "current" if each.version else "waiting"
+    state += "" if each.is_following else ", stopped"
     age = "-" if each.since_s is None else duration(max(1, int(time.time() - each.since_s)))
     return [one_line(each.member), one_line(each.version or "-"), age, state, one_line(each.error)]
 
@@ -231,7 +236,8 @@ def register(app: typer.Typer) -> None:
             ("dep2p folder follow app /srv/app --from office --exec ./restart.sh", "and run a command for each"),
         ],
         notes="DIR/current changes in one step, when a version is whole, verified and on disk. The command of --exec "
-        "gets DEP2P_FOLDER, DEP2P_VERSION and DEP2P_PATH, and its failure shows in the status.",
+        "gets DEP2P_FOLDER, DEP2P_VERSION and DEP2P_PATH, and its failure shows in the status. It may start before "
+        "its daemon, and then waits for it.",
     )(follow_folder)
     command(
         folder,

@@ -1,6 +1,7 @@
 """``dep2p value``: keys with values that every member has."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal
@@ -14,12 +15,14 @@ from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.payloads import RealmOption, cannot_read, read_payload, show_payload
 from dep2p.cli.framework.quantities import parse_seconds
 from dep2p.cli.framework.render import byte_count, payload, table, text_of
+from dep2p.errors import Dep2pError
 from dep2p.errors.codes import EXIT_NOT_FOUND
 from dep2p.errors.outside_text import one_line
+lazy from dep2p.base.encoding.bodies import CONTENT_TYPE, TEXT
 lazy from dep2p.calls.state.access import check_state_name
 lazy from dep2p.calls.state.values import SharedValues, ValueDifferences, topic_of
 lazy from dep2p.calls.state.view import ValueView
-lazy from dep2p.cli.commands.state.value_file import CsvLayout, typed, values_of_csv, values_of_json
+lazy from dep2p.cli.commands.state.value_file import CsvLayout, is_number, typed, values_of_csv, values_of_json
 lazy from dep2p.client import Client
 lazy from dep2p.topic_types import RetainedMessages, TopicMessage
 
@@ -28,7 +31,7 @@ _LISTED_MAX: Final = 10
 NameArgument = Annotated[str, typer.Argument(description="The name of the values, without a dot.", metavar="NAME")]
 KeyArgument = Annotated[str, typer.Argument(description="The key.", metavar="KEY")]
 TypeOption = Annotated[
-    Literal["auto", "text", "number", "json"],
+    Literal["auto", "text", "number", "decimal-comma", "json"],
     typer.Option("--type", description="How to store a value. With auto, a plain number is a number, else it is text."),
 ]
 
@@ -79,17 +82,33 @@ def set_value(
         stored = body if text is None else typed(text, kind)
     except ValueError as error:
         raise CliError(str(error), "D1001") from None
-    run.with_client(lambda client: _values(client, name, realm, [key]).set(key, stored, expiry_s=expiry_s))
+
+    async def write(client: "Client") -> None:
+        values = _values(client, name, realm, [key])
+        if kind == "auto" and isinstance(stored, str) and await _holds_number(client, name, realm, key):
+            why = f"{stored[:40]!r} is not a plain number such as 1234.5, but the value of {key[:80]!r} is one"
+            raise CliError(f"{why}. Correct it, or add --type text to store it as text", "D1001")
+        await values.set(key, stored, expiry_s=expiry_s)
+
+    run.with_client(write)
     if run.json:
         run.emit({"name": name, "key": key, "set": True})
 
 
-def _read(run: Invocation, name: str, realm: str | None, key: str | None) -> "RetainedMessages":
-    async def read(client: "Client") -> "RetainedMessages":
-        _values(client, name, realm, [] if key is None else [key])
-        return await client._value_access(realm).read(f"{name}.{key or '>'}")  # pyright: ignore[reportPrivateUsage]
+async def _stored(client: "Client", name: str, realm: str | None, key: str | None) -> "RetainedMessages":
+    _values(client, name, realm, [] if key is None else [key])
+    return await client._value_access(realm).read(f"{name}.{key or '>'}")  # pyright: ignore[reportPrivateUsage]
 
-    found = run.with_client(read)
+
+async def _holds_number(client: "Client", name: str, realm: str | None, key: str) -> bool:
+    with suppress(Dep2pError):  # a writer may be offline, or lack the right to read
+        for each in await _stored(client, name, realm, key):
+            return each.headers.get(CONTENT_TYPE) != TEXT and is_number(text_of(each.body) or "")
+    return False
+
+
+def _read(run: Invocation, name: str, realm: str | None, key: str | None) -> "RetainedMessages":
+    found = run.with_client(lambda client: _stored(client, name, realm, key))
     _warn_if_old(run, is_current=found.is_confirmed)
     return found
 
@@ -243,6 +262,7 @@ def register(app: typer.Typer) -> None:
             ("dep2p value set prices tea 120", "a number"),
             ("dep2p value set shops bern '{\"open\": true}' --type json", "any JSON value"),
         ],
+        notes="With --type auto it refuses a value such as 1,90, and text for a key whose value is a number.",
     )(set_value)
     command(value, "get", examples=[("dep2p value get prices tea", "exits with 4 if there is no such key")])(get_value)
     command(value, "rm", examples=[("dep2p value rm prices tea jam", "on every member")])(remove_values)
@@ -254,6 +274,7 @@ def register(app: typer.Typer) -> None:
         examples=[
             ("dep2p value load prices list.csv --replace", "also delete the keys that the file lacks"),
             ("dep2p value load prices list.csv --key sku --value price", "two of several columns"),
+            ("dep2p value load prices list.csv --type decimal-comma", "1,20 is the number 1.20"),
         ],
         notes="JSON is one object of keys and values. CSV is UTF-8, with commas, semicolons or tabs. A column of plain "
         "numbers is stored as numbers, and one without any as text. Where the file leaves a doubt, such as 1,20 or "

@@ -9,11 +9,12 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-ValueKind = Literal["auto", "text", "number", "json"]
+ValueKind = Literal["auto", "text", "number", "decimal-comma", "json"]
 
 _DELIMITERS: Final = ",;\t"
 _NUMBER: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-]?[0-9]{1,3})?")
 _GROUPED: Final = re.compile(r"-?[1-9][0-9]{0,2}\.[0-9]{3}")
+_WITH_COMMA: Final = re.compile(r"-?(?:0|[1-9][0-9]*|[1-9][0-9]{0,2}(?:\.[0-9]{3})+)(?:,[0-9]+)?")
 _NUMBER_MARKS: Final = str.maketrans("", "", " \u00a0\u202f.,'\u2019+-\u2212()%$€£¥")
 
 
@@ -35,11 +36,27 @@ def typed(text: str, kind: ValueKind) -> object:
     """Return the value for a text. With ``auto``, a number as JSON writes it is one. Raises ``ValueError``."""
     if kind == "json":
         return _parsed_json(text)
+    if kind == "decimal-comma":
+        if not _WITH_COMMA.fullmatch(text):
+            raise ValueError(f"{text[:40]!r} is not a number with a decimal comma, such as 1234,5 or 1.234,5")
+        return typed(text.replace(".", "").replace(",", "."), "number")
+    if kind == "auto" and "," in text and _resembles_number(text):
+        raise ValueError(f"{_not_a_number(text)} --type text to store it as text")
     if kind != "text" and _NUMBER.fullmatch(text):
         return msgspec.Raw(text.encode())  # a float would change 1.10, or a long id
     if kind == "number":
         raise ValueError(f"{text[:40]!r} is not a plain number such as 1234.5")
     return text
+
+
+def is_number(text: str) -> bool:
+    """Whether a text is a number as JSON writes it."""
+    return _NUMBER.fullmatch(text) is not None
+
+
+def _not_a_number(text: str) -> str:
+    comma = "--type decimal-comma if a comma is the decimal mark, or " if _WITH_COMMA.fullmatch(text) else ""
+    return f"{text[:40]!r} is not a plain number such as 1234.5. Correct it, or add {comma}".rstrip()
 
 
 def _parsed_json(text: str) -> object:
@@ -167,7 +184,7 @@ def _has_header(rows: list[_Row], value_at: int, layout: CsvLayout) -> bool:
     if layout.has_header is not None:
         return layout.has_header
     top = rows[0].cells[value_at]
-    if _NUMBER.fullmatch(top):
+    if _NUMBER.fullmatch(top) or (layout.kind == "decimal-comma" and _WITH_COMMA.fullmatch(top)):
         return False
     has_word = any(each.isalpha() for each in top) and not any(each.isdigit() for each in top)
     if has_word and len(rows) > 1 and _resembles_number(rows[1].cells[value_at]):
@@ -180,8 +197,8 @@ def _check_points(rows: list[_Row], value_at: int) -> None:
     pointed = [(line, cells[value_at]) for line, cells in rows if "." in cells[value_at]]
     if pointed and all(_GROUPED.fullmatch(cell) for _, cell in pointed):
         raise ValueError(
-            f"line {pointed[0][0]}: the point in {pointed[0][1]!r} could separate thousands. If so, remove those "
-            "points, and otherwise add --type number"
+            f"line {pointed[0][0]}: the point in {pointed[0][1]!r} could separate thousands. If so, add "
+            "--type decimal-comma, and otherwise --type number"
         )
 
 
@@ -190,8 +207,5 @@ def _kind_of(rows: list[_Row], value_at: int) -> ValueKind:
     cells = [(line, cells[value_at]) for line, cells in rows if cells[value_at]]
     others = [(line, cell) for line, cell in cells if not _NUMBER.fullmatch(cell)]
     if others and (len(others) < len(cells) or all(_resembles_number(cell) for _, cell in others)):
-        raise ValueError(
-            f"line {others[0][0]}: {others[0][1][:40]!r} is not a plain number such as 1234.5. Correct it, or add "
-            "--type text to store the column as text"
-        )
+        raise ValueError(f"line {others[0][0]}: {_not_a_number(others[0][1])} --type text to store the column as text")
     return "text" if others else "number"

@@ -19,6 +19,8 @@ def load(tmp_path, content, name="list.csv", **layout):
         ("tea,1.10\n007,90\n", {}),
         ("\ufeffsku;price\r\ntea;1.10\r\n;\r\n\r\n007;90", {}),
         ('sep=;\n"sku"; "price";\n tea ; "1.10";\n007;90;\n', {}),
+        ("sku;price\ntea;1,10\n007;90\n", {"kind": "decimal-comma"}),
+        ("tea;1,10\n007;90\n", {"kind": "decimal-comma"}),
         ("sku\tprice\rtea\t1.10\r007\t90\r", {}),
         ('Price,Name,SKU\n1.10,"a, b",tea\n90,,007\n', {"key": "sku", "value": "price"}),
         ("price,sku\n1.10,tea\n90,007\n", {"key": "sku"}),
@@ -37,6 +39,18 @@ def test_three_decimals_are_taken_where_the_point_is_clear(tmp_path, content, la
     assert load(tmp_path, content, **layout)["a"] == b"1.250"
 
 
+def test_with_decimal_commas_a_point_separates_thousands(tmp_path):
+    assert load(tmp_path, "a;1.250\nb;1.250,5", kind="decimal-comma") == {"a": b"1250", "b": b"1250.5"}
+    with pytest.raises(CliError, match=r"line 2: '1\.20' is not a number with a decimal comma"):
+        load(tmp_path, "a;1\nb;1.20", kind="decimal-comma")
+
+
+def test_another_encoding_gets_its_own_remedy(tmp_path):
+    with pytest.raises(CliError) as raised:
+        load(tmp_path, "käse,1".encode("cp1252"))
+    assert "CSV UTF-8" in raised.value.tries[0]
+
+
 def test_text_stays_text(tmp_path):
     assert load(tmp_path, "a,007\nb,1e3\n", kind="text", has_header=False) == {"a": b"007", "b": b"1e3"}
     assert load(tmp_path, "id,city\na,Bern\nb,true\n", has_header=True) == {"a": b"Bern", "b": b"true"}
@@ -47,7 +61,7 @@ def test_text_stays_text(tmp_path):
     [
         ("", "a.csv", "has no values"),
         ("{}", "a.json", "has no values"),
-        ("sku;price\ntea;1,20\n", "a.csv", "line 2: '1,20' is not a plain number"),
+        ("sku;price\ntea;1,20\n", "a.csv", "line 2: '1,20' is not a plain number.*--type decimal-comma"),
         ("sku;price\ntea;990\nbike;1.250\n", "a.csv", "line 3: the point in '1.250' could separate thousands"),
         ("tea,1\njam,n/a\n", "a.csv", "line 2: 'n/a'"),
         ("tea,1\njam,\n", "a.csv", "line 2: 'jam' has no value"),
