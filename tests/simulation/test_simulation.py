@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 import tomllib
+from collections import Counter
 from unittest.mock import patch
 
 import pytest
@@ -390,7 +391,10 @@ def test_three_copies_are_equal_after_outages_a_restore_and_wrong_clocks():
     faults += [Step(22, "snapshot", 2, "", 8), Step(33, "clock", 3, "", 10, amount=-3_600), Step(35, "kill", 3)]
     steps = sorted([*faults, *(Step(at_s, "send", 3, "s") for at_s in range(0, 50, 2))], key=lambda each: each.at_s)
     history = history_of(Actor("s", "publish", 3, "topic", ttl_s=5), readers, *steps, machines=4, hubs=4)
-    assert sum(each.what == "got" for each in history.events) >= 4 * 26
+    got = Counter(each.who for each in history.events if each.what == "got")
+    assert min(got[f"c{number}"] for number in range(3)) >= 26
+    # The reader gets a gap instead of what has expired while it was down.
+    assert got["r"] >= 19 and any((each.who, each.what) == ("r", "gap") for each in history.events)
 
 
 def test_a_session_gets_a_leafs_publish_once_if_another_link_repeats_it_after_a_restart():
