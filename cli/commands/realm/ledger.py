@@ -1,5 +1,6 @@
 """``dep2p realm ledger|remove|rotate|admit|invites|withdraw``: who is a member, and on which terms."""
 
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Annotated, Final
 
@@ -26,6 +27,9 @@ from dep2p.errors.outside_text import one_line, printable
 lazy from dep2p.base.text.member_names import is_member_name
 lazy from dep2p.client import Client
 lazy from dep2p.control.governance import CertifiedMember, LedgerReport
+lazy from dep2p.control.holdings import may_cut_off
+lazy from dep2p.protocols.realm.ledger.terms import rights_after
+lazy from dep2p.protocols.rights.right_set import RightSet
 lazy from dep2p.protocols.rights.roles import Role
 
 MemberArgument = Annotated[
@@ -107,7 +111,7 @@ def remove(
     async def body(client: "Client") -> None:
         before = await client.governance(realm).ledger()
         found = await find_member(client, before, peer)
-        confirm_cutting_off(run, await holdings_of(client, realm, [found]), force=force)
+        confirm_cutting_off(run, await holdings_of(run, client, realm, [found]), force=force)
         after = await client.governance(realm).remove(found, reason=reason, authority=key)
         await _report(run, client, before, after, f"removed {found}")
 
@@ -135,7 +139,7 @@ def rotate(
     async def body(client: "Client") -> None:
         before = await client.governance(realm).ledger()
         peers = [await find_member(client, before, text) for text in without or ()]
-        confirm_cutting_off(run, await holdings_of(client, realm, peers), force=force)
+        confirm_cutting_off(run, await holdings_of(run, client, realm, peers), force=force)
         after = await client.governance(realm).rotate(without=peers, authority=key)
         await _report(run, client, before, after, "rotated" + (f" without {', '.join(peers)}" if peers else ""))
 
@@ -147,11 +151,17 @@ def admit(
     peer: MemberArgument,
     role: RoleOption = None,
     rights: RightsOption = None,
+    all_rights: Annotated[
+        bool, typer.Option("--all-rights", description="Grant all rights of its role, instead of the listed ones.")
+    ] = False,
     name: MemberNameOption = None,
     realm: RealmOption = None,
     authority_key: AuthorityKeyOption = None,
+    force: ForceOption = False,
 ) -> None:
     """Set the role, rights or name of a member, or add a node that the first rotation missed."""
+    if rights and all_rights:
+        raise CliError("give either --rights or --all-rights", "D1001")
     terms = member_terms(role, rights, name)
     warn_of_placeholders(run, rights)
     key = None if authority_key is None else load_authority_key(authority_key)
@@ -159,7 +169,19 @@ def admit(
     async def body(client: "Client") -> None:
         before = await client.governance(realm).ledger()
         found = await find_member(client, before, peer)
-        after = await client.governance(realm).admit(found, terms, authority=key)
+        wanted, is_limited = terms, False
+        if (member := next((each for each in before.members if each.peer == found), None)) is not None:
+            old_role, old_rights = Role(member.role), RightSet(member.rights)
+            new_role = terms.role or old_role
+            wanted = replace(terms, role=new_role, rights=new_role.rights) if all_rights else terms
+            new_rights = rights_after(wanted, old_role, old_rights)
+            is_limited = not rights and new_role is not old_role and new_rights != new_role.rights
+            if new_rights != old_rights and may_cut_off(new_rights):
+                holdings = await holdings_of(run, client, realm, [found], new_rights)
+                confirm_cutting_off(run, holdings, force=force, is_removal=False)
+        after = await client.governance(realm).admit(found, wanted, authority=key)
+        if is_limited:
+            run.warn("its rights were listed, and a new role adds none: --all-rights grants all of that role")
         now = [f"{e.role}, name {e.name or '-'}, rights {_rights(e)}" for e in after.members if e.peer == found]
         await _report(run, client, before, after, ": ".join([found, *now]))
 

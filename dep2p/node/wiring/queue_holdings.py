@@ -6,7 +6,7 @@ from typing import Final
 
 import trio
 
-from dep2p.control.holdings import MemberHolding, capture_holding, queue_holding, shard_holding
+from dep2p.control.holdings import MemberHolding, MemberHoldings, capture_holding, queue_holding, shard_holding
 from dep2p.errors import Dep2pError
 from dep2p.node.queues.public.queues import Queues
 from dep2p.node.realm.membership import Membership
@@ -32,19 +32,20 @@ class HoldingsSearch:
         self._hosts = hosts
         self._at = at
         self._infos: dict[PeerId, dict[str, QueueInfo]] = {}
+        self._answered: set[PeerId] = set()
 
-    async def of(self, peer: PeerId) -> list[MemberHolding]:
+    async def of(self, peer: PeerId) -> MemberHoldings:
         """Return the holdings of a member. One that shares its store with a standby has none."""
         if self._membership.announces(peer, FAILOVER_KIND):
-            return []
+            return MemberHoldings(())
         asked = {each.host: None for each in self._hosts if each.is_up}
-        if self._membership.topology.is_reachable(peer):
+        if peer == self._membership.rights.own or self._membership.topology.is_reachable(peer):
             asked[peer] = None
         with trio.move_on_after(_SEARCH_S):
             async with trio.open_nursery() as nursery:
                 for host in asked:
                     nursery.start_soon(self._ask, host)
-        return [*self._shards(peer), *self._captures(peer), *self._queues(peer)]
+        return MemberHoldings((*self._shards(peer), *self._captures(peer), *self._queues(peer)), peer in self._answered)
 
     async def _ask(self, host: PeerId) -> None:
         turns, infos = trio.Semaphore(_ASKED_AT_ONCE), self._infos.setdefault(host, {})
@@ -54,7 +55,7 @@ class HoldingsSearch:
                 with suppress(Dep2pError):  # the queue is gone, or closed to this node
                     infos[name] = await self._at(host).info(name)
 
-        announced = [each.name for each in self._hosts if each.host == host]
+        announced, has_listed = [each.name for each in self._hosts if each.host == host], False
         async with trio.open_nursery() as nursery:
             for name in announced:
                 nursery.start_soon(describe, name)
@@ -62,6 +63,9 @@ class HoldingsSearch:
                 for each in await self._at(host).listing():
                     if each.name not in announced:
                         nursery.start_soon(describe, each.name)
+                has_listed = True
+        if has_listed:
+            self._answered.add(host)
 
     def _shards(self, peer: PeerId) -> list[MemberHolding]:
         placed = {

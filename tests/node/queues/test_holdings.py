@@ -10,7 +10,7 @@ from dep2p.testing import MemoryNetwork, open_nodes
 async def holdings(admin, member):
     (joined,) = admin.joined_realms()
     search = HoldingsSearch("test", joined.membership, await admin.queues.hosts(), admin.queues.at)
-    return [(each.what, each.command) for each in await search.of(member.peer_id)]
+    return [(each.what, each.command) for each in (await search.of(member.peer_id)).holdings]
 
 
 @pytest.mark.parametrize("away_s", [0, 1, 120], ids=["up", "just gone", "down"])

@@ -14,11 +14,11 @@ from dep2p.control.governance import (
     RotateRealm,
     TermsCall,
 )
-from dep2p.control.holdings import MemberHoldings
+from dep2p.control.holdings import MemberHoldings, cut_off_by, may_cut_off
 from dep2p.control.replies import InviteReply
 from dep2p.control.reply import Reply
 from dep2p.daemon.api.context import Control
-from dep2p.daemon.api.fields import read_call
+from dep2p.daemon.api.fields import query_fields, read_call
 from dep2p.daemon.api.route_rights import OBSERVE, Rule, owner_only
 from dep2p.daemon.api.route_types import RouteTypes, returns, takes
 from dep2p.daemon.api.routes.realms import check_invite_addrs
@@ -27,7 +27,7 @@ from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import Problem, json_response
 from dep2p.identity import Identity
 from dep2p.node.realm.ledger.governance import Governance
-from dep2p.protocols.realm.ledger.terms import INVITE_LIFE_S, InviteTerms, MemberTerms
+from dep2p.protocols.realm.ledger.terms import INVITE_LIFE_S, InviteTerms, MemberTerms, rights_after
 from dep2p.protocols.rights.right_set import RightSet
 from dep2p.protocols.rights.roles import Role
 lazy from dep2p.node.wiring.queue_holdings import HoldingsSearch
@@ -47,13 +47,18 @@ async def remove(control: Control, request: HttpRequest) -> Reply:
 
 
 async def holdings(control: Control, request: HttpRequest) -> Reply:
-    """List the shards, queues and only copies of captures that a member's removal would cut off."""
+    """List the shards, queues and only copies of captures that a member's removal, or a new `role`, would cut off."""
     realm, queues = path_text(request, "realm"), control.node.queues
     (joined,) = control.node.joined_realms(realm)
     search = HoldingsSearch(
         joined.realm.name, joined.membership, await queues.hosts(realm=realm), lambda host: queues.at(host, realm=realm)
     )
-    return MemberHoldings(tuple(await search.of(await control.find_peer(path_text(request, "peer"), realm))))
+    peer, role = await control.find_peer(path_text(request, "peer"), realm), query_fields(request).optional_text("role")
+    present = next((each for each in _governance(control, request).ledger().members if each.peer == peer), None)
+    if role is None or present is None:
+        return await search.of(peer)
+    rights = rights_after(MemberTerms(role=Role.parse(role)), Role(present.role), RightSet(present.rights))
+    return cut_off_by(await search.of(peer), rights) if may_cut_off(rights) else MemberHoldings(())
 
 
 async def rotate(control: Control, request: HttpRequest) -> Reply:
@@ -134,7 +139,13 @@ def _route(
 
 ROUTES: list[ApiRoute] = [
     _route("GET", "/v1/realms/{realm}/ledger", ledger, OBSERVE, returns(LedgerReport)),
-    _route("GET", "/v1/realms/{realm}/members/{peer}/holdings", holdings, owner_only, returns(MemberHoldings)),
+    _route(
+        "GET",
+        "/v1/realms/{realm}/members/{peer}/holdings",
+        holdings,
+        owner_only,
+        returns(MemberHoldings, {"role": str}),
+    ),
     _route("POST", "/v1/realms/{realm}/removals", remove, owner_only, takes(RemoveMember, LedgerReport)),
     _route("POST", "/v1/realms/{realm}/epochs", rotate, owner_only, takes(RotateRealm, LedgerReport)),
     _route("POST", "/v1/realms/{realm}/certificates", admit, owner_only, takes(AdmitMember, LedgerReport)),
