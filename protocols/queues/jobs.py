@@ -73,6 +73,8 @@ class BatchInfo(Struct, frozen=True, kw_only=True):
     bytes: int = 0
     """About what its outcomes take in the broker's store."""
     is_cancelled: bool = False
+    channel: str = ""
+    """The channel whose workers run the jobs, and which has their dead letters; empty while there is none."""
 
 
 def digest_of(bodies: Iterable[bytes]) -> str:
@@ -99,7 +101,8 @@ def summed_batches(parts: Iterable[BatchInfo]) -> tuple[BatchInfo, ...]:
         if (before := found.get(key)) is not None:
             counts = ("submitted", "finished", "failed", "failing", "bytes")
             sums = {name: getattr(before, name) + getattr(part, name) for name in counts}
-            part = replace(part, is_cancelled=before.is_cancelled or part.is_cancelled, **sums)
+            is_cancelled, channel = before.is_cancelled or part.is_cancelled, before.channel or part.channel
+            part = replace(part, is_cancelled=is_cancelled, channel=channel, **sums)
         found[key] = part
     return tuple(found.values())
 

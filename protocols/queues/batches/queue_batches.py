@@ -50,6 +50,9 @@ _LISTED_MAX: Final = 100
 _KEPT_US: Final = 7 * 86_400_000_000
 _IN_USE_US: Final = 600_000_000
 """A batch that was read so recently does not have to make room."""
+_ENDED_MAX: Final = 20
+_ENDED_US: Final = 600_000_000
+"""For how long an operator still sees a batch that its submitter has read and deleted."""
 _SWEEP_US: Final = 60_000_000
 _DROPS_MAX: Final = 4_096
 """The outcomes of dropped jobs in one commit, so that emptying a long queue stalls no other."""
@@ -114,6 +117,7 @@ class QueueBatches:
         """The committed runs with open jobs: by partition, in the order of their numbers."""
         self._changed: dict[JobRun, None] = {}
         self._swept_us = 0
+        self._ended: tuple[tuple[int, BatchInfo], ...] = ()
 
     # The store
 
@@ -409,6 +413,17 @@ class QueueBatches:
             self.by_name.values(), key=lambda each: (1, -each.record.size_bytes) if each.is_closed else (0, 0)
         )
         return tuple(each.info() for each in listed[:_LISTED_MAX])
+
+    def ended(self, wall_us: int) -> tuple[BatchInfo, ...]:
+        """Describe the batches that were lately deleted after their end, the last of each name."""
+        return tuple(info for at_us, info in self._ended if 0 <= wall_us - at_us < _ENDED_US)
+
+    def note_ended(self, batch: StoredBatch, wall_us: int) -> None:
+        """Remember a batch for `ended`, unless it has open jobs."""
+        if batch.is_closed:
+            info = batch.info()
+            others = [each for each in self._ended if (each[1].name, each[1].submitter) != (info.name, info.submitter)]
+            self._ended = ((wall_us, info), *others[: _ENDED_MAX - 1])
 
     def forget(self, batch: StoredBatch) -> None:
         """Delete a batch with its outcomes. Its open jobs become plain messages. It must have no pending run."""

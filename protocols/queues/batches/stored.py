@@ -139,6 +139,7 @@ class StoredBatch:
             failing=len(self.failing),
             bytes=record.size_bytes,
             is_cancelled=record.is_cancelled,
+            channel=record.channel,
         )
 
 

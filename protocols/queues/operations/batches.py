@@ -137,12 +137,20 @@ class CancelBatch(BatchRequest[BatchCancelled], frozen=True, kw_only=True, tag="
     """End the waiting jobs of a batch as dropped. Jobs that workers hold may finish, but are not delivered again."""
 
 
-class DeleteAnyBatch(QueueRequest[BatchForgotten], frozen=True, kw_only=True, tag="delete_any_batch"):
-    """Delete any member's batch with its outcomes. Its open jobs still run."""
+class AnyBatchRequest[Reply: AdminReply](QueueRequest[Reply], frozen=True, kw_only=True):
+    """An administrator's request about a batch of any member."""
 
     batch: BatchName
     member: Submitter = ""
     """The peer id of its submitter. Needed if several members have a batch of that name."""
+
+
+class CancelAnyBatch(AnyBatchRequest[BatchCancelled], frozen=True, kw_only=True, tag="cancel_any_batch"):
+    """End the waiting jobs of any member's batch as dropped."""
+
+
+class DeleteAnyBatch(AnyBatchRequest[BatchForgotten], frozen=True, kw_only=True, tag="delete_any_batch"):
+    """Delete any member's batch with its outcomes. Its open jobs still run."""
 
 
 def positions_of(after: str) -> dict[int, int]:

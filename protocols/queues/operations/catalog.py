@@ -77,6 +77,7 @@ OPERATIONS: Final[Mapping[type[AdminRequest[AdminReply]], Operation]] = {
     batches.ReadOutcomes: Operation(f"GET {_BATCH}", Right.PUBLISH, Pacing.FREE),
     batches.ForgetBatch: Operation(f"DELETE {_BATCH}", Right.PUBLISH, Pacing.FREE),
     batches.CancelBatch: Operation(f"POST {_BATCH}/cancel", Right.PUBLISH, Pacing.FREE, 600),
+    batches.CancelAnyBatch: Operation(f"POST {_BATCH}/cancel-any", Right.ADMINISTER, Pacing.SERIAL, 600),
     batches.DeleteAnyBatch: Operation(f"POST {_BATCH}/delete", Right.ADMINISTER, Pacing.SERIAL, 600),
     admin.SeekChannel: Operation(f"POST {CHANNEL}/seek", Right.ADMINISTER, Pacing.SERIAL),
     admin.SetRetention: Operation(f"POST {QUEUE}/retention", Right.ADMINISTER, Pacing.SERIAL, 600),

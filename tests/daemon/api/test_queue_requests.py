@@ -43,6 +43,7 @@ CALLS: Final[dict[str, Call]] = {
     "outcomes": Call("GET", f"{QUEUE}/job-batches/scan", query=("after",)),
     "forget_batch": Call("DELETE", f"{QUEUE}/job-batches/scan"),
     "cancel_batch": Call("POST", f"{QUEUE}/job-batches/scan/cancel"),
+    "cancel_any_batch": Call("POST", f"{QUEUE}/job-batches/scan/cancel-any", body=("member",)),
     "delete_any_batch": Call("POST", f"{QUEUE}/job-batches/scan/delete", body=("member",)),
     "browse": Call("POST", f"{QUEUE}/browse", body=("key", "tag", "id", "start", "after", "count")),
     "seek": Call("POST", f"{CHANNEL}/seek", body=("to", "keep_unfinished", "dry_run")),

@@ -54,6 +54,7 @@ VALID: Final[dict[str, dict[str, object]]] = {
     "outcomes": {"queue": "jobs", "batch": "scan", "after": "0:1"},
     "forget_batch": {"queue": "jobs", "batch": "scan"},
     "cancel_batch": {"queue": "jobs", "batch": "scan"},
+    "cancel_any_batch": {"queue": "jobs", "batch": "scan", "member": "other"},
     "delete_any_batch": {"queue": "jobs", "batch": "scan", "member": "other"},
     "seek": {"queue": "jobs", "channel": "a", "to": 0.0, "keep_unfinished": True, "dry_run": True},
     "message_size": {"queue": "jobs", "message_bytes_max": 5_000_000},

@@ -241,6 +241,11 @@ class BrokerAdmin:
         queue = await self._engine.loaded(self._namespace, request.queue)
         return await cancel_batch(self._engine, queue, self._member or request.submitter, request)
 
+    async def cancel_any_batch(self, request: batches.CancelAnyBatch) -> batches.BatchCancelled:
+        """Cancel a batch of any member."""
+        queue = await self._engine.loaded(self._namespace, request.queue)
+        return await cancel_batch(self._engine, queue, submitter_of(queue, request), request)
+
     async def delete_any_batch(self, request: batches.DeleteAnyBatch) -> batches.BatchForgotten:
         """Delete a batch of any member."""
         queue = await self._engine.loaded(self._namespace, request.queue)
@@ -539,6 +544,7 @@ _METHODS: Final[Mapping[type[AdminRequest[AdminReply]], Callable[[BrokerAdmin, A
     batches.ReadOutcomes: BrokerAdmin.outcomes,
     batches.ForgetBatch: BrokerAdmin.forget_batch,
     batches.CancelBatch: BrokerAdmin.cancel_batch,
+    batches.CancelAnyBatch: BrokerAdmin.cancel_any_batch,
     batches.DeleteAnyBatch: BrokerAdmin.delete_any_batch,
     admin.SeekChannel: BrokerAdmin.seek,
     admin.SetRetention: BrokerAdmin.retain,

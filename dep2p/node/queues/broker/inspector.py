@@ -108,6 +108,7 @@ class QueueInspector:
             unconfirmed=0 if captures is None else captures.unconfirmed(name),
             readers=reader_lags(queue, self._engine.wall_us()),
             batches=queue.batches.infos(),
+            ended_batches=queue.batches.ended(self._engine.wall_us()),
             result_bytes=queue.batches.size_bytes,
         )
 

@@ -89,7 +89,13 @@ from dep2p.protocols.queues.chosen_options import chosen_in, given_in_request
 from dep2p.protocols.queues.flow.limits import NO_QUEUE_LIMITS, share_of
 from dep2p.protocols.queues.jobs import only_submitter
 from dep2p.protocols.queues.names import is_ephemeral, is_shard_of, shard_name
-from dep2p.protocols.queues.operations.batches import BatchForgotten, DeleteAnyBatch
+from dep2p.protocols.queues.operations.batches import (
+    AnyBatchRequest,
+    BatchCancelled,
+    BatchForgotten,
+    CancelAnyBatch,
+    DeleteAnyBatch,
+)
 from dep2p.protocols.queues.operations.catalog import OPERATIONS, Pacing
 from dep2p.protocols.queues.operations.copies import LocateChannel
 from dep2p.protocols.queues.operations.deferred import CancelDeferred, ListDeferred, RescheduleDeferred
@@ -478,8 +484,12 @@ class QueueController:
             return await self._delete(queue, request, perform_locally)
         if isinstance(request, CreateChannel):
             return await self._create_channel(queue, request, perform_locally)
+        if isinstance(request, CancelAnyBatch):
+            effect = ("the batch's waiting jobs", "dropped")
+            return await self._change_batch(queue, request, perform_locally, BatchCancelled(), effect)
         if isinstance(request, DeleteAnyBatch):
-            return await self._delete_batch(queue, request, perform_locally)
+            effect = ("the batch's outcomes", "deleted")
+            return await self._change_batch(queue, request, perform_locally, BatchForgotten(), effect)
         if not isinstance(request, EmptyQueue | DeleteChannel | SeekChannel):
             return await self._change_setting(queue, request, perform_locally)
         await self._reach_others({location.node: location.shard for location in all_locations(queue).values()})
@@ -522,19 +532,21 @@ class QueueController:
         self._pending_deletions.forget(locations, request.channel)
         return reply
 
-    async def _delete_batch(
-        self, queue: Queue, request: DeleteAnyBatch, perform_locally: "PerformLocally"
-    ) -> BatchForgotten:
+    async def _change_batch[R: BatchCancelled | BatchForgotten](
+        self,
+        queue: Queue,
+        request: AnyBatchRequest[R],
+        perform_locally: "PerformLocally",
+        unknown: R,
+        effect: tuple[str, str],
+    ) -> R:
         if not request.member:  # each shard may know only one of several
             info = await self._inspector.totals(queue, await perform_locally(DescribeQueue(queue=queue.name)))
             request = replace(request, member=only_submitter(request.batch, info.batches))
         found = await self._shards.ask_all(
-            queue,
-            lambda location: replace(request, queue=location.shard),
-            gone=BatchForgotten(),
-            effect=("the batch's outcomes", "deleted"),
+            queue, lambda location: replace(request, queue=location.shard), gone=unknown, effect=effect
         )
-        return BatchForgotten(was_known=any(each.was_known for each in found.values()))
+        return next((each for each in found.values() if each.was_known), unknown)
 
     async def _seek(self, queue: Queue, request: SeekChannel) -> SeekOutcome:
         queue.channel(request.channel)

@@ -98,6 +98,7 @@ class ControllerInspector:
         if isinstance(local, QueueInfo):
             changed["readers"] = summed_lags(each for shard in found.values() for each in shard.readers)
             changed["batches"] = summed_batches(each for shard in found.values() for each in shard.batches)
+            changed["ended_batches"] = summed_batches(each for shard in found.values() for each in shard.ended_batches)
             changed["result_bytes"] = sum(shard.result_bytes for shard in found.values())
             parts = [channel for shard in found.values() for channel in shard.channels]
             changed["channels"] = tuple(

@@ -148,7 +148,7 @@ class ControllerMessages:
             return replace(await self._shards.ask(location.node, of_shard), partitions=len(queue.locations))
         except QueueNotFoundError as error:
             raise PartitionMovedError(
-                f"a partition of {queue.name!r} is moving or lost: see `dep2p queue route {queue.name}`"
+                f"a partition of {queue.name!r} is moving or lost: see {_route_command(queue)}"
             ) from error
 
     async def of_all(
@@ -213,10 +213,12 @@ class ControllerMessages:
             more = _cut(found, request.count) or more
 
         asked = {
-            partition: replace(request, after=max(0, (request.after - at) >> _INDEX_BITS))
+            partition: replace(request, after=max(0, (request.after - at) >> _INDEX_BITS), skip_unreachable=False)
             for partition, at in index.items()
         }
-        await self._ask(queue, asked, take)
+        if request.skip_unreachable:  # without a wait for the nodes that have just been silent
+            asked = {each: asked[each] for each in asked if queue.locations[each].node not in self._shards.away}
+        await self._ask(queue, asked, take, skips_unreachable=request.skip_unreachable)
         return DeadLetterPage(dead_letters=tuple(each for each in found if each.id <= complete_to), more=more)
 
     async def act(self, queue: Queue, request: ReplayDeadLetters | DeleteDeadLetters) -> MessageCount:
@@ -268,7 +270,12 @@ class ControllerMessages:
             take(partition, MessageCount(messages=await replay.perform(partition, plan)))
 
     async def _ask[R: AdminReply](
-        self, queue: Queue, requests: Mapping[int, QueueRequest[R]], take: Callable[[int, R], None]
+        self,
+        queue: Queue,
+        requests: Mapping[int, QueueRequest[R]],
+        take: Callable[[int, R], None],
+        *,
+        skips_unreachable: bool = False,
     ) -> None:
         """Ask these partitions, a few at a time. Raises the first error, after all requests that were begun have
         ended."""
@@ -288,7 +295,8 @@ class ControllerMessages:
                     pass  # other partitions may have them
                 except UNREACHABLE_ERRORS as error:
                     is_change = isinstance(requests[partition], ReplayDeadLetters | DeleteDeadLetters)
-                    errors.append(error if is_change else _away(error, queue, partition))
+                    if not skips_unreachable:
+                        errors.append(error if is_change else _away(error, queue, partition))
                 except (Dep2pError, ValueError) as error:  # re-raised unwrapped, not in the nursery's exception group
                     errors.append(error)
 
@@ -306,11 +314,15 @@ def moves_keys(queue: Queue, request: ReplayDeadLetters | DeleteDeadLetters) -> 
     return isinstance(request, ReplayDeadLetters) and is_exclusive and queue.routes.version > 1
 
 
+def _route_command(queue: Queue) -> str:
+    return f"`dep2p queue route {queue.name} --realm {queue.namespace}`"
+
+
 def _away(error: Dep2pError, queue: Queue, partition: int) -> Dep2pError:
     return reworded(
         error,
         f"the partition {partition} of {queue.name!r} is unreachable, so the result would be incomplete: query each "
-        f"partition by its own name (`dep2p queue route {queue.name}` lists the names). {error}",
+        f"partition by its own name ({_route_command(queue)} lists the names). {error}",
     )
 
 

@@ -17,6 +17,7 @@ from dep2p.protocols.queues.operations.batches import (
     BatchCancelled,
     BatchForgotten,
     BatchPage,
+    CancelAnyBatch,
     CancelBatch,
     DeleteAnyBatch,
     EndedJob,
@@ -104,7 +105,9 @@ def _with_state(page: BatchPage, queue: Queue, batch: StoredBatch) -> BatchPage:
     )
 
 
-async def cancel_batch(engine: EngineCore, queue: Queue, submitter: str, request: CancelBatch) -> BatchCancelled:
+async def cancel_batch(
+    engine: EngineCore, queue: Queue, submitter: str, request: CancelBatch | CancelAnyBatch
+) -> BatchCancelled:
     """End the waiting jobs of a batch. Raises PartitionMovedError, StoreError."""
     queue.require_unfrozen()
     if (batch := queue.batches.by_name.get(batch_name(request.batch, submitter))) is None:
@@ -118,7 +121,7 @@ async def cancel_batch(engine: EngineCore, queue: Queue, submitter: str, request
     return BatchCancelled(was_known=True)
 
 
-def submitter_of(queue: Queue, request: DeleteAnyBatch) -> str:
+def submitter_of(queue: Queue, request: CancelAnyBatch | DeleteAnyBatch) -> str:
     """Return the member whose batch an administrator means. Raises ``ValueError`` if it could be several."""
     infos = [each.info() for each in queue.batches.by_name.values()]
     return request.member or only_submitter(request.batch, infos)
@@ -133,6 +136,7 @@ async def forget_batch(
     if batch is not None:
         if batch.pending:
             raise OverloadedError(f"the batch {request.batch!r} is taking jobs: stop its submitter, and try again")
+        queue.batches.note_ended(batch, engine.wall_us())
         queue.batches.forget(batch)
     await engine.flush()
     return BatchForgotten(was_known=batch is not None)
