@@ -55,6 +55,8 @@ class BridgeBacklog:
 
     def _summary(self, bridge: str, number: int, entry: BacklogEntry | None, error: str, backlog: int) -> OutboxMessage:
         topic = None if entry is None else self._broker.dispatch.table.route(entry.message.topic).name
+        queued_s = entry.queued_at_s if entry else 0
+        expires_s = entry.message.expires_at_s if entry and backlog else None
         return OutboxMessage(
             id=f"{bridge}:{number}",
             realm=self.realm,
@@ -64,7 +66,8 @@ class BridgeBacklog:
             state=(DeliveryState.CREATED if backlog else DeliveryState.FAILED).value,
             size_bytes=0 if entry is None else len(entry.message.payload),
             tries=0,
-            age_s=max(0, round(self._site.clock() - entry.queued_at_s)) if entry and entry.queued_at_s else 0,
+            age_s=max(0, round(self._site.clock() - queued_s)) if queued_s else 0,
+            ttl_s=None if expires_s is None else expires_s - (queued_s or self._site.clock()),
             last_error=error,
             backlog=backlog,
         )

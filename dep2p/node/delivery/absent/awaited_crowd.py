@@ -9,6 +9,7 @@ from typing import Final
 import trio
 from msgspec import msgpack
 
+from dep2p.base.limits import delivery_age_s
 from dep2p.node.delivery.absent.subscribers import AbsentReaders
 from dep2p.node.delivery.log.message_log import MessageLog
 from dep2p.node.delivery.types import OutboxItem
@@ -59,11 +60,9 @@ class AwaitedCrowd:
             return []
         size_bytes, age_s = len(decode_topic_record(first.body).data), trio.current_time() - first.created_s
         why = f"its subscribers are offline, and share one copy ({len(self._firsts):,} are awaited)"
-        return [
-            OutboxItem(
-                first.id, first.peer, first.name, first.topic, first.state, size_bytes, 0, age_s, why, False, backlog
-            )
-        ]
+        ttl_s = first.ttl_s or delivery_age_s(self._context.limits)
+        described = first.id, first.peer, first.name, first.topic, first.state, size_bytes
+        return [OutboxItem(*described, tries=0, age_s=age_s, last_error=why, backlog=backlog, ttl_s=ttl_s)]
 
     async def flush(self) -> None:
         """Wait until the current copies have ended, or each awaited member has them in a lane of its own."""
