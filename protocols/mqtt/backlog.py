@@ -18,6 +18,7 @@ from dep2p.protocols.queues.records import MessageRow
 
 _ENTRY_BYTES: Final = 320
 """The memory of an entry without its topic, properties and payload."""
+_CLIENTS_NOTED: Final = 8
 _META: Final = b"\x01"
 """The format of a stored entry."""
 _SHARED_META: Final = b"\x02"
@@ -105,12 +106,29 @@ class BrokerSpace:
         self.on_job_left: list[Callable[[str, int], None]] = []
         """Called with the shared subscription and the id of a job that is in no backlog any more."""
         self._tokens = MemberShares[str](bytes_max)
+        self._clients: dict[str, dict[str, int]] = {}
+        """By counter, the last clients with a drop, and the counter's value after it."""
 
-    def lose(self, counter: str, count: int = 1, *, qos: int = 1) -> None:
+    def lose(self, counter: str, count: int = 1, *, qos: int = 1, client_id: str = "") -> None:
         """Count dropped messages. Above QoS 0 they were acknowledged, so they become a loss of the node."""
         self.counts[counter] += count
+        if count and client_id:
+            self.note_client(counter, client_id)
         if count and qos:
             self.add_drops(counter, count)
+
+    def note_client(self, counter: str, client_id: str) -> None:
+        """Record the client for which a counter has just risen."""
+        clients = self._clients.setdefault(counter, {})
+        clients.pop(client_id, None)
+        clients[client_id] = self.counts[counter]
+        if len(clients) > _CLIENTS_NOTED:
+            del clients[next(iter(clients))]
+
+    def clients_of(self, counter: str, rise: int) -> list[str]:
+        """Return some of the clients that the last ``rise`` drops of a counter were for, the latest first."""
+        before = self.counts[counter] - rise
+        return [each for each, count in reversed(self._clients.get(counter, {}).items()) if count > before]
 
     def add_drops(self, counter: str, count: int) -> None:
         """Change `unrecorded_drops`. It is on disk before the messages are acknowledged, so a crash hides none."""

@@ -113,7 +113,7 @@ class MqttBroker:
             if not old.is_over and is_clean:
                 self._end_clean(old, now)
             elif not old.is_over and (access.token, access.mount) != (old.record.token, old.record.mount):
-                self.space.lose("messages_dropped_denied", self.end(old, now))
+                self.space.lose("messages_dropped_denied", self.end(old, now), client_id=old.client_id)
         elif not self._has_room(access.token):
             self._end_revoked(now)
             if not self._has_room(access.token):
@@ -162,7 +162,7 @@ class MqttBroker:
     def _end_revoked(self, now: float) -> None:
         for token in [each for each in self._by_token if self.rights_of(each) is None]:
             for session in [each for each in self._by_token[token] if each.outlet is None]:
-                self.space.lose("messages_dropped_denied", self.end(session, now))
+                self.space.lose("messages_dropped_denied", self.end(session, now), client_id=session.client_id)
 
     def add(self, key: str, record: SessionRecord, rights: RightSet) -> MqttSession:
         """Add a new or a stored session."""
@@ -258,7 +258,7 @@ class MqttBroker:
     def _end_moved(self, session: MqttSession, now: float) -> None:
         self._dismiss(session, MqttError(ReasonCode.SESSION_TAKEN_OVER, "the client has moved to another site"), now)
         if not session.is_over:
-            self.space.lose("messages_dropped_client_moved", self.end(session, now))
+            self.space.lose("messages_dropped_client_moved", self.end(session, now), client_id=session.client_id)
 
     def end_by_order(self, session: MqttSession, now: float) -> int:
         """End a session and its connection for an operator. Return how many messages are lost with it."""
@@ -327,7 +327,7 @@ class MqttBroker:
         left_at_s = record.left_at_s = counted_from(record.left_at_s, now)
         if now >= left_at_s + record.expiry_s:
             if record.expiry_s:
-                self.space.lose("messages_dropped_session_expired", self.end(session, now))
+                self.space.lose("messages_dropped_session_expired", self.end(session, now), client_id=session.client_id)
             else:
                 self._end_clean(session, now)
             return
@@ -338,7 +338,9 @@ class MqttBroker:
 
     def _end_clean(self, session: MqttSession, now: float) -> None:
         """The client has given up its own messages, but its jobs were for the whole group."""
-        self.space.lose("messages_dropped_worker_gone", self.end(session, now, only_jobs=True))
+        self.space.lose(
+            "messages_dropped_worker_gone", self.end(session, now, only_jobs=True), client_id=session.client_id
+        )
 
     def end(self, session: MqttSession, now: float, *, only_jobs: bool = False) -> int:
         """Delete a session that has no connection. Return how many of its messages no client has confirmed or gets."""
