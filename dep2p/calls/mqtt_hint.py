@@ -11,14 +11,18 @@ from dep2p.base.topic_patterns import has_wildcard
 lazy from dep2p.protocols.mqtt.topics import native_filter
 
 
+def pattern_of_filter(text: str) -> str | None:
+    """Return the pattern for a text with MQTT's wildcards, between slashes or dots; None for any other text."""
+    levels = text.split("/" if "/" in text else ".")
+    return native_filter("/".join(levels)) if "+" in levels or levels[-1] == "#" else None
+
+
 def mqtt_filter_hint(topic: str) -> str | None:
     """Return advice for a pattern that is written like an MQTT filter or a glob.
 
     Unless the user's topics have dots in the right places, no pattern selects them, so the advice renames them too.
     """
-    levels = topic.split("/" if "/" in topic else ".")
-    if "+" in levels or levels[-1] == "#":
-        pattern = native_filter("/".join(levels))
+    if pattern := pattern_of_filter(topic):
         cause = f"MQTT's wildcards + and # are ordinary characters in {topic!r}"
         if "/" not in topic:
             return f"{cause}; for a pattern, write {pattern!r}"

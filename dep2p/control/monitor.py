@@ -18,7 +18,7 @@ ROWS_MAX: Final = 200
 TableName = Literal[
     "peers", "members", "topics", "neighbours", "services", "queues", "channels", "dead-letters", "sessions", "outbox",
     "failed", "streams", "events", "log", "settings", "realms", "invites", "removals", "mqtt", "mqtt-sites",
-    "health", "captures", "readers", "backlogs", "rooms",
+    "health", "captures", "readers", "backlogs", "rooms", "mqtt-subscriptions",
 ]  # fmt: skip
 AttentionKind = Literal[
     "draining", "store", "cut_off", "disk", "problem", "loop_blocked", "members_down", "limited_relay", "dead_letters",
@@ -86,6 +86,8 @@ class PeerRow(PeerBoundRow, frozen=True, kw_only=True, tag="peer"):
     age_s: Annotated[float, _column("Connected", "age")]
     realms: Annotated[str, _column("Realms")]
     addr: Annotated[str, _column("Address", "code")]
+    peer_note: str = ""
+    """For a former member: "removed from" and the realms."""
 
 
 class MemberRow(PeerBoundRow, frozen=True, kw_only=True, tag="member"):
@@ -94,6 +96,8 @@ class MemberRow(PeerBoundRow, frozen=True, kw_only=True, tag="member"):
     realm: Annotated[str, _column("Realm")]
     role: Annotated[str, _column("Role")] = ""
     """Empty in a realm without a ledger."""
+    role_note: str = ""
+    """Its rights, if they are not those of its role."""
     kind: Annotated[str, _column("Kind")] = ""
     """``hub``, ``leaf`` or ``full``, followed by ``, intermittent`` for a member that comes and goes."""
     state: Annotated[str, _column("State", "state")]
@@ -219,8 +223,8 @@ class BacklogRow(MonitorRow, frozen=True, kw_only=True, tag="queue"):
     """Finished messages that are still stored, such as the history of a capture."""
     kept_bytes: Annotated[int | None, _column("Kept size", "bytes")] = None
     state_label: str = ""
-    """The word to show in place of ``state``, if any: "capturing" or "channels paused" for a capture, and
-    "see its shards" for a distributed queue, whose messages are counted in the rows of its shards."""
+    """The word to show in place of ``state``, if any: "capturing", "readers failing" or "channels paused" for a
+    capture, and "see its shards" for a distributed queue whose messages are counted only in the rows of its shards."""
     name_note: str = ""
     """For a shard, its distributed queue and that queue's controller: "shard of orders on ann". Else empty."""
     is_distributed: bool = False
@@ -230,6 +234,10 @@ class BacklogRow(MonitorRow, frozen=True, kw_only=True, tag="queue"):
     """The channels that were paused individually, and whose messages wait."""
     dead_channels: tuple[str, ...] = ()
     """The channels that have dead letters."""
+    is_partial: bool = False
+    """In the dashboard, where a distributed queue has the sums of its shards: whether some of them do not answer."""
+    is_summed: bool = False
+    """In the dashboard: whether this is a shard whose counts are also in the row of its queue."""
 
 
 class CaptureRow(MonitorRow, frozen=True, kw_only=True, tag="capture"):
@@ -279,16 +287,19 @@ class ChannelBacklogRow(MonitorRow, frozen=True, kw_only=True, tag="channel"):
     name: Annotated[str, _column("Channel")]
     realm: Annotated[str, _column("Realm")]
     state: Annotated[str, _column("State", "state")]
-    waiting: Annotated[int, _column("Waiting", "count")]
-    in_flight: Annotated[int, _column("In flight", "count")]
-    deferred: Annotated[int, _column("Deferred", "count")]
-    dead: Annotated[int, _column("Dead", "count")]
+    waiting: Annotated[int | None, _column("Waiting", "count")]
+    """None while the dashboard reads the shards of a distributed queue, as are the next ones."""
+    in_flight: Annotated[int | None, _column("In flight", "count")]
+    deferred: Annotated[int | None, _column("Deferred", "count")]
+    dead: Annotated[int | None, _column("Dead", "count")]
     out_per_s: Annotated[float | None, _column("Done/s", "number")]
-    consumers: Annotated[int, _column("Consumers", "count")]
+    consumers: Annotated[int | None, _column("Consumers", "count")]
     state_label: str = ""
     """The words to show in place of ``state``, if any: "see its shards" for a distributed queue."""
     queue_note: str = ""
     """See ``name_note`` of `BacklogRow`."""
+    is_partial: bool = False
+    """See `BacklogRow`."""
 
 
 class SessionRow(PeerBoundRow, frozen=True, kw_only=True, tag="session"):
@@ -401,6 +412,15 @@ class MqttClientRow(MonitorRow, frozen=True, kw_only=True, tag="mqtt_client"):
     address: Annotated[str, _column("Address", "code")]
 
 
+class MqttSubscriptionRow(MonitorRow, frozen=True, kw_only=True, tag="mqtt_subscription"):
+    """One filter of an MQTT client."""
+
+    name: Annotated[str, _column("Client")]
+    filter: Annotated[str, _column("Filter", "code")]
+    state: Annotated[str, _column("State", "state")]
+    token: Annotated[str, _column("Token")]
+
+
 class MqttSiteRow(PeerBoundRow, frozen=True, kw_only=True, tag="mqtt_site"):
     """Another member with an MQTT listener."""
 
@@ -415,6 +435,7 @@ AnyRow = (
     PeerRow | MemberRow | TopicRow | NeighbourRow | ServiceRow | BacklogRow | ChannelBacklogRow | SessionRow
     | ReliableMessageRow | StreamRow | NodeEventRow | LogLineRow | SettingRow | RealmRow | InviteRow | RemovalRow
     | MqttClientRow | MqttSiteRow | HealthRow | CaptureRow | NamedReaderRow | MemberBacklogRow | RoomRow
+    | MqttSubscriptionRow
 )  # fmt: skip
 
 
@@ -447,7 +468,8 @@ class MonitorQuery(Call, frozen=True, kw_only=True):
     """Only rows of the realm of this name; "" for the queues of this machine and the topics of the public network."""
     subject: str = ""
     """The topic for the table ``neighbours``, or the queue for ``channels``; the history is then that topic's or
-    queue's. For ``captures``, a topic selects the queues that record it."""
+    queue's. For ``captures``, a topic selects the queues that record it, and for ``mqtt-subscriptions`` a client id
+    selects its filters."""
     filter: Annotated[str, Meta(max_length=256)] = ""
     """Words that must all occur in a row's text, ignoring case."""
     sort: str = ""
@@ -499,6 +521,10 @@ class NodeFigures(Reply, frozen=True, kw_only=True):
     """Messages of this node's captures that no other copy has confirmed."""
     cpu_percent: float | None = None
     """Percent of one core."""
+    partial_queues: int = 0
+    """In the dashboard: the distributed queues with shards that do not answer, and that the counts leave out."""
+    unread_queues: int = 0
+    """In the dashboard: the distributed queues whose shards are still being asked."""
 
 
 class MonitorView(Reply, frozen=True, kw_only=True):
@@ -524,6 +550,8 @@ class MonitorView(Reply, frozen=True, kw_only=True):
     """For each realm, the kinds of rights that this node has for at least some names, and ``admin`` if it is one."""
     delivery_ttl_s: float | None = None
     """The time to live of a reliable message that sets none."""
+    own_names: dict[str, str] = field(default_factory=dict[str, str])
+    """The node's name in each realm."""
 
 
 class SampledMessage(Reply, frozen=True, kw_only=True):

@@ -17,8 +17,8 @@ lazy from dep2p.config.values import nearest
 
 _TABLES = (
     "members, peers, topics, queues, captures, readers, channels, dead-letters, outbox, backlogs, rooms, "
-    "failed, "
-    "services, sessions, streams, mqtt, mqtt-sites, events, log, settings, realms, invites, removals, health"
+    "failed, services, sessions, streams, mqtt, mqtt-subscriptions, mqtt-sites, "
+    "events, log, settings, realms, invites, removals, health"
 )
 
 

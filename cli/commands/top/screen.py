@@ -51,6 +51,7 @@ TABS: Final[tuple[TableName, ...]] = (
     "invites",
     "removals",
     "mqtt",
+    "mqtt-subscriptions",
     "mqtt-sites",
     "health",
     "backlogs",
@@ -61,7 +62,7 @@ _CELL_CHARS: Final = 120
 _COLOURS: Final = {
     **dict.fromkeys(("up", "direct", "active", "attached", "connected", "mesh", "capturing", "up to date"), "green"),
     **dict.fromkeys(("relayed", "limited relay", "no consumer", "paused", "detached", "warning", "warn"), "yellow"),
-    **dict.fromkeys(("failing", "channels paused"), "yellow"),
+    **dict.fromkeys(("failing", "readers failing", "channels paused"), "yellow"),
     **dict.fromkeys(("down", "failed", "expired", "error", "critical", "fail", "missed messages"), "red"),
 }
 

@@ -10,8 +10,11 @@ from dep2p.daemon.asgi import ASGIApp, HttpRequest, Message, Receive, Scope, Sen
 
 _logger = logging.getLogger("dep2p.daemon.dashboard")
 
-_SUBJECT: Final = ("realm", "peer", "name", "durable", "channel", "all_channels", "id", "ids", "all", "failed", "role")
-_OUTCOME: Final = ("code", "id", "messages", "dropped", "may_arrive", "replayed", "epoch")
+_SUBJECT: Final = (
+    "realm", "peer", "name", "durable", "channel", "all_channels", "id", "ids", "all", "failed", "role", "member",
+    "client_id", "login", "retain",
+)  # fmt: skip
+_OUTCOME: Final = ("code", "id", "messages", "dropped", "may_arrive", "replayed", "epoch", "lost")
 _TEXT_CHARS_MAX: Final = 1_000
 
 
@@ -34,7 +37,9 @@ async def call_and_log(api: ASGIApp, scope: Scope, receive: Receive, send: Send,
         await api(scope, receive_noting, send_noting)
     finally:
         subject = _chosen({**dict(HttpRequest(scope, receive).query()), **_fields(asked)}, _SUBJECT)
-        outcome = f"{status} {_chosen(_fields(answered), _OUTCOME)}".strip() if status else "unknown"
+        # The `messages` of a search are payloads, where those of an action are a count.
+        answer = {name: value for name, value in _fields(answered).items() if not isinstance(value, list)}
+        outcome = f"{status} {_chosen(answer, _OUTCOME)}".strip() if status else "unknown"
         fields = {"login": login, "call": call[:200], "subject": subject, "outcome": outcome}
         _logger.info("a call from the dashboard", extra=fields)
 

@@ -11,7 +11,17 @@ from urllib.parse import urlsplit
 import msgspec
 
 from dep2p.config.dashboard import DashboardConfig
-from dep2p.daemon.asgi import HIDES_PAYLOADS, ASGIApp, HttpRequest, HttpResponse, Message, Receive, Scope, Send
+from dep2p.daemon.asgi import (
+    HIDES_PAYLOADS,
+    SUMS_SHARDS,
+    ASGIApp,
+    HttpRequest,
+    HttpResponse,
+    Message,
+    Receive,
+    Scope,
+    Send,
+)
 from dep2p.daemon.dashboard.action_log import call_and_log
 from dep2p.daemon.dashboard.logins import DashboardLogins
 from dep2p.daemon.http.host_header import is_loopback_host
@@ -42,6 +52,8 @@ OPERATOR_ROUTES: Final = (
     "POST /v1/deliveries",
     "POST /v1/topics/{topic}/messages",
     "GET /v1/monitor/live-topics",
+    "GET /v1/monitor/values",
+    "POST /v1/mqtt/end-session",
     "GET /v1/monitor/topics/{topic}/samples",
     "GET /v1/monitor/messages/{message}/spread",
     *(f"POST /v1/outbox/{verb}" for verb in ("flush", "drop", "replay")),
@@ -49,7 +61,8 @@ OPERATOR_ROUTES: Final = (
     f"DELETE {_QUEUE}",
     f"GET {_QUEUE}/hosts",
     f"GET {_QUEUE}/messages",
-    *(f"POST {_QUEUE}/{verb}" for verb in ("messages", "pause", "resume", "empty")),
+    *(f"POST {_QUEUE}/{verb}" for verb in ("messages", "browse", "pause", "resume", "empty")),
+    f"POST {_QUEUE}/job-batches/{{batch}}/cancel-any",
     f"GET {_QUEUE}/durables/set-aside",
     *(f"POST {_QUEUE}/durables/{verb}" for verb in ("retry", "drop")),
     f"GET {_CHANNEL}/dead-letters",
@@ -162,7 +175,8 @@ class DashboardGate:
             raise Problem("D6022", "a read-only login cannot see the log or the configuration")
         # A reverse proxy may ask for a password of its own, which is no token of the control API.
         headers = [header for header in scope["headers"] if header[0] != b"authorization"]
-        passed = {**scope, "raw_path": path.encode("ascii"), "headers": headers, HIDES_PAYLOADS: login.read_only}
+        wishes = {HIDES_PAYLOADS: login.read_only, SUMS_SHARDS: True}
+        passed = {**scope, "raw_path": path.encode("ascii"), "headers": headers, **wishes}
         with self._logins.while_valid(login):
             if method == "GET":
                 await self._api(passed, receive, send)

@@ -11,7 +11,7 @@ from dep2p.daemon.api.monitor.attention import NodeCondition, attention_of
 from dep2p.daemon.api.monitor.drop_counters import SHOWN
 from dep2p.daemon.api.monitor.drops import drop_findings
 from dep2p.daemon.api.monitor.handler_texts import condition_without_text
-from dep2p.daemon.api.monitor.right_findings import OrphanedSchedule
+from dep2p.daemon.api.monitor.right_findings import DeniedShard, OrphanedSchedule
 from dep2p.daemon.api.monitor.stall_findings import stall_finding
 from dep2p.daemon.api.monitor.token_findings import token_findings
 from dep2p.daemon.recent_counts import CountKey, RecentCounts
@@ -50,6 +50,7 @@ def every_finding():
         hosted=[HostedQueue(name="q", realm_id="0a", host="bob", is_here=each, is_up=each) for each in (True, False)],
         captures=[(REALM, CaptureCondition("events", "workers"))],
         denied_captures=[(REALM, DeniedCapture("events", ("queue-host",), ()))],
+        denied_shards=[DeniedShard(REALM, "jobs", "bob", ("subscribe",))],
         orphaned_schedules=[OrphanedSchedule(REALM, "jobs", "nightly")],
         histories=[(REALM, ShortHistory("events", "retention_items", 1, 1, 9))],
         set_aside=[(REALM, FAILING)],

@@ -1,6 +1,7 @@
 """Two quiet daemons, ann and web-1, which share the realms ``zoo`` and ``farm``.
 
 ann is the admin of both, and web-1 is a reader in ``farm``. The member ``gone`` of ``zoo`` has no daemon.
+ann has an MQTT listener for ``zoo``.
 """
 
 import tempfile
@@ -18,6 +19,7 @@ class Pair:
     def __init__(self, root, stack):
         self._root, self._stack = root, stack
         self._ports = {name: free_port() for name in ("ann", "web-1")}
+        self.mqtt_port = free_port()
         self.ann, self.web = self._start("ann"), self._start("web-1")
         self.ann_id, self.web_id = (
             each.wait_ready(3 * WAIT_S).get("/v1/status")["peer_id"] for each in (self.ann, self.web)
@@ -29,6 +31,8 @@ class Pair:
 
     def _start(self, name):
         settings = ("--set", "node.port_mapping=off", "--set", f"dashboard.listen=127.0.0.1:{self._ports[name]}")
+        if name == "ann":
+            settings += ("--set", f"mqtt.listen=127.0.0.1:{self.mqtt_port}", "--set", "mqtt.realm=zoo")
         return self._stack.enter_context(closing(DaemonProcess(self._root / name, *settings)))
 
     def _admit(self, realm, peer, name, role):

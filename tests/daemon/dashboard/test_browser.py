@@ -40,6 +40,8 @@ PAGES = {
     "topics": MARKUP,
     "topic?realm=team&name=sensors.temp": "carol",
     "live-topics": "celsius",
+    "values": "There is no value",
+    "mqtt-subscriptions": "no subscription",
     "queues": "1,284",
     "queue?realm=&name=thumbnails": "99th percentile",
     "queue?name=sales&realm=team": "audit",

@@ -16,14 +16,13 @@ import pytest
 from anyio.from_thread import start_blocking_portal
 from playwright.sync_api import expect
 
-from bench.dashboard.browser import CHROMIUM, chromium
 from bench.harness.servers import free_port
-from dep2p import HandlerError, sync
+from dep2p import HandlerError
 from dep2p.calls import durable_retries
 from dep2p.client import Client
 from dep2p.daemon.http.certificate import make_certificate
-from tests.daemon.dashboard.browser_setup import PICTURES, click, connection, submit
-from tests.daemon.dashboard.pair import quiet_pair
+from tests.daemon.dashboard.browser_setup import click, connection, submit
+from tests.daemon.dashboard.pair_setup import confirm, logged_calls, look, reject_all, row_of
 from tests.daemon.dashboard.scene import WAIT_S, until
 from tests.daemon.dashboard.views import show
 from tests.daemon.processes import DaemonProcess
@@ -33,74 +32,9 @@ from tests.storage.servers import missing
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
 
 
-@pytest.fixture(scope="module")
-def pair():
-    if CHROMIUM is None:
-        missing("Chromium is not installed: make services")
-    with quiet_pair() as started:
-        yield started
-
-
-@pytest.fixture(scope="module")
-def browser(pair):
-    expect.set_options(timeout=WAIT_S * 1000)
-    with chromium() as started:
-        yield started
-
-
-@pytest.fixture
-def log_in(browser):
-    """Returns a page that is logged in to a daemon. An error of a script fails the test."""
-    faults = []
-
-    def logged_in(daemon, **options):
-        page = context.new_page()
-        page.on("pageerror", lambda error: faults.append(f"{error.message} {error.stack}"))
-        page.goto(daemon.post("/v1/dashboard/logins", options)["url"])
-        expect(connection(page)).to_have_text("live")
-        return page
-
-    with closing(browser.new_context(viewport={"width": 1280, "height": 800}, ignore_https_errors=True)) as context:
-        context.set_default_timeout(WAIT_S * 1000)
-        yield logged_in
-    assert not faults
-
-
-@pytest.fixture
-def ann(pair):
-    with sync.Client.open(pair.ann.socket) as client:
-        yield client
-
-
-@pytest.fixture
-def web(pair):
-    with sync.Client.open(pair.web.socket) as client:
-        yield client
-
-
-def look(page, name):
-    """Take pictures on a phone and at 1280 px. Nothing may hide beyond the edge of either."""
-    for width, suffix in ((360, "-phone"), (1280, "")):
-        page.set_viewport_size({"width": width, "height": 800})
-        page.screenshot(path=PICTURES / f"{name}{suffix}.png", full_page=True)
-        boxes = "[...document.querySelectorAll('html, .scroll')]"
-        assert not page.evaluate(f"{boxes}.some(box => box.scrollWidth > box.clientWidth)"), f"{name} at {width} px"
-
-
-def confirm(page, button, verb=None, typed=None):
-    click(page, button)
-    if typed:
-        page.get_by_label("to confirm").fill(typed)
-    click(page.get_by_role("dialog"), verb or button)
-
-
 def submit_in_zoo(page, title, **values):
     page.get_by_role("form", name=title).get_by_label("Realm").select_option("zoo")
     return submit(page, title, **values)
-
-
-def logged_calls(daemon):
-    return "\n".join(row["fields"] for row in daemon.get("/v1/monitor?table=log&filter=call")["table"]["rows"])
 
 
 def test_a_shard_names_its_queue_and_cannot_be_deleted(pair, web, log_in):
@@ -230,18 +164,12 @@ def test_messages_that_no_other_copy_has_are_counted(pair, ann, web, log_in):
         client.queues.of("zoo").delete("sales")
 
 
-def reject_all(client, queue, count):
-    with client.queues.consume(queue, "workers", count=count) as messages:
-        for message in messages:
-            message.reject("Traceback:\n  no such user")
-
-
 def test_a_dead_letter_is_read_whole(pair, ann, log_in):
     lines, binary, long = "to:   ann\n  cc: bob", bytes(range(256)), b"long " * 20_000
     ann.queues.create("post")
     ann.queues.publish("post", lines.encode(), key="user-7", headers={"trace": "abc"})
     ann.queues.publish_many("post", [binary, long])
-    reject_all(ann, "post", 3)
+    reject_all(ann.queues, "post", 3)
     page = log_in(pair.ann)
     show(page, "letters?realm=&name=post&channel=workers", "Traceback")
     first = page.locator("tbody tr").first
@@ -259,7 +187,7 @@ def test_a_dead_letter_is_read_whole(pair, ann, log_in):
 def test_deleting_the_last_page_shows_the_first_and_emptying_refreshes_the_oldest(pair, ann, log_in):
     ann.queues.create("bulk")
     ann.queues.publish_many("bulk", [b"bad"] * 51)
-    reject_all(ann, "bulk", 51)
+    reject_all(ann.queues, "bulk", 51)
     ann.queues.publish("bulk", b"still waiting")
     page = log_in(pair.ann)
     show(page, "letters?realm=&name=bulk&channel=workers", "The oldest come first")
@@ -322,10 +250,6 @@ def test_a_page_offers_only_what_the_role_allows(pair, log_in):
     show(page, "send", "Publish")
     for title, realms in (("Publish", ["zoo"]), ("Request", ["zoo"]), ("Subscribe", ["farm", "zoo"])):
         expect(page.get_by_role("form", name=title).locator("option")).to_have_text(realms)
-
-
-def row_of(page, table, text):
-    return page.get_by_role("table", name=table, exact=True).get_by_role("row").filter(has_text=text)
 
 
 def test_a_failing_reader_is_shown_and_its_messages_are_retried_and_dropped(pair, ann, web, log_in, monkeypatch):
@@ -461,7 +385,7 @@ def test_the_backticks_of_a_handler_or_a_name_make_no_command(pair, web, log_in)
 def test_a_batch_shows_its_progress_and_failures(pair, ann, log_in):
     with ann.queues.create("render").submit_many([b"frame"] * 4, name="film"):
         until(lambda: ann.queues.info("render").messages == 4, "the jobs are submitted")
-    reject_all(ann, "render", 1)
+    reject_all(ann.queues, "render", 1)
     page = log_in(pair.ann)
     show(page, "queue?realm=&name=render", "Batches")
     expect(row_of(page, "Batches", "film")).to_contain_text(re.compile("failing1 of 4 ended010"))
@@ -491,9 +415,9 @@ def test_a_distributed_queue_counts_all_shards_and_says_which_part_of_an_action_
     with queues.consume("orders", "workers", count=12) as messages:
         for message in messages:
             message.reject("no")
-    show(page, "overview", f"{12 - here} dead letters in other members' shards of orders")
+    show(page, "overview", "12 dead letters in orders (channel workers)")
     expect(page.locator(".figure").filter(has_text="Dead letters").locator("strong")).to_have_text("12")
-    show(page, "dead-letters", "with all their shards")
+    show(page, "dead-letters", "orders")
     look(page, "dead-letters-distributed")
     page.get_by_role("link", name="12 dead letters of workers").click()
     click(page, "Replay all 12")

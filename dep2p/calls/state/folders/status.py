@@ -1,6 +1,6 @@
 """The followers' reports, as a sharer, a follower or an operator reads them."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from dep2p.base.encoding.bodies import decode_body
 from dep2p.calls.state.folders.types import FolderAccess, FolderStatus, FollowerStatus
@@ -11,7 +11,11 @@ from dep2p.topic_types import TopicMessage
 
 def followers_in(access: FolderAccess, messages: Iterable[TopicMessage], version: str | None) -> list[FollowerStatus]:
     """Return the reports among a folder's values. ``version`` is the id that a follower should have."""
-    prefix, found = access.below("members."), list[FollowerStatus]()
+    return _reports(access.below("members."), messages, version)
+
+
+def _reports(prefix: str, messages: Iterable[TopicMessage], version: str | None) -> list[FollowerStatus]:
+    found: list[FollowerStatus] = []
     for each in messages:
         if each.topic.startswith(prefix):
             try:
@@ -30,6 +34,11 @@ def followers_in(access: FolderAccess, messages: Iterable[TopicMessage], version
 async def read_status(access: FolderAccess) -> FolderStatus:
     """See `Client.folder_status`."""
     found = await access.values.read(access.below(">"))
-    shared = (decode_body(each, SharedVersion) for each in found if each.topic == access.below("version"))
+    return status_in(access.below(""), found, is_current=found.is_confirmed)
+
+
+def status_in(prefix: str, found: Sequence[TopicMessage], *, is_current: bool) -> FolderStatus:
+    """Return the status in the values of a folder, whose topics begin with ``prefix``. Raises InvalidBodyError."""
+    shared = (decode_body(each, SharedVersion) for each in found if each.topic == f"{prefix}version")
     version = next((id_of(each.digest) for each in shared), None)
-    return FolderStatus(version, tuple(followers_in(access, found, version)), found.is_confirmed)
+    return FolderStatus(version, tuple(_reports(f"{prefix}members.", found, version)), is_current)

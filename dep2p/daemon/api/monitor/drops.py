@@ -4,14 +4,17 @@ import math
 import shlex
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain
 from typing import Final
 
 import trio
+from msgspec.structs import replace
 
 from dep2p.control.monitor import AnyRow, Attention, BacklogRow
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.monitor.drop_counters import SHOWN, ShownCounters, shown_as
 from dep2p.daemon.recent_counts import WINDOW_MINUTES, CountKey, Rise
+lazy from dep2p.protocols.mqtt.broker import MqttBroker
 
 _LASTING_MINUTES: Final = 3
 _COUNTERS_NAMED: Final = 3
@@ -60,7 +63,21 @@ def _with_queue(todo: str, name: str, queues: Sequence[AnyRow]) -> str:
     return todo.replace(" QUEUE", " " + shlex.join([name, *(("--realm", rows[0].realm) if rows[0].realm else ())]))
 
 
-def drop_findings(rises: Mapping[CountKey, Rise], queues: Sequence[AnyRow] = ()) -> Iterator[Attention]:
+def _with_clients(finding: Attention, rises: Sequence[tuple[CountKey, Rise]], broker: "MqttBroker") -> Attention:
+    """Name the MQTT clients whose messages were dropped, and link to those that still have a session."""
+    named = (broker.space.clients_of(key.name.removeprefix("mqtt_"), rise.amount) for key, rise in rises)
+    if not (clients := list(dict.fromkeys(chain.from_iterable(named)))):
+        return finding
+    names = ", ".join(repr(each[:80]) for each in clients[:_COUNTERS_NAMED])
+    text = f"{finding.text}, lately for {names}{' and others' if clients[_COUNTERS_NAMED:] else ''}"
+    if not (present := [each for each in clients if broker.namesakes.of(each)]):
+        return replace(finding, text=text)
+    return replace(finding, text=text, table="mqtt", filter="" if present[1:] else present[0][:256])
+
+
+def drop_findings(
+    rises: Mapping[CountKey, Rise], queues: Sequence[AnyRow] = (), broker: "MqttBroker | None" = None
+) -> Iterator[Attention]:
     """Yield a finding for each entry of the table whose counters have risen. ``queues``: the rows of that table."""
     by_entry: dict[ShownCounters | None, list[tuple[CountKey, Rise]]] = {}
     for key, rise in rises.items():
@@ -81,4 +98,5 @@ def drop_findings(rises: Mapping[CountKey, Rise], queues: Sequence[AnyRow] = ())
         more = f" and {len(found) - len(named):,} more" if len(found) > len(named) else ""
         text = f"{entry.text} (last {WINDOW_MINUTES} minutes: {', '.join(named)}{more})"
         todo = _with_queue(entry.todo, found[0][0].queue, queues)
-        yield Attention(kind=entry.kind, cause=entry.cause, level="warn", text=text, todo=todo, table=entry.table)
+        finding = Attention(kind=entry.kind, cause=entry.cause, level="warn", text=text, todo=todo, table=entry.table)
+        yield finding if broker is None else _with_clients(finding, found, broker)

@@ -70,14 +70,14 @@ class FigureHistory:
         self._series = {name: deque[float | None](maxlen=readings_max) for name in names}
         self._times = deque[float | None](maxlen=readings_max)
 
-    def add(self, time_s: float, figures: object) -> None:
-        """Add the attributes of ``figures``; None stands for a gap."""
+    def add(self, time_s: float, figures: object, *, without: Sequence[str] = ()) -> None:
+        """Add the attributes of ``figures``. None stands for a gap, which the names ``without`` get too."""
         if self._times and time_s < (self._times[-1] or 0.0):  # the clock was set back: a plot needs rising times
             for series in (self._times, *self._series.values()):
                 series.clear()
         self._times.append(round(time_s, 1))
         for name, series in self._series.items():
-            series.append(getattr(figures, name, None))
+            series.append(None if name in without else getattr(figures, name, None))
 
     def series(self) -> dict[str, tuple[float | None, ...]]:
         """Return each figure's readings, and their times as ``time_s``."""

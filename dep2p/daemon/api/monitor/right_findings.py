@@ -4,6 +4,7 @@ import shlex
 from typing import NamedTuple
 
 from dep2p.control.monitor import Attention
+from dep2p.daemon.api.monitor.advice import command
 from dep2p.protocols.capture.condition import DeniedCapture
 from dep2p.types import PeerId
 
@@ -14,6 +15,25 @@ class OrphanedSchedule(NamedTuple):
     realm: str
     queue: str
     name: str
+
+
+class DeniedShard(NamedTuple):
+    """A member that stores a shard of a distributed queue, and lacks the right to serve it."""
+
+    realm: str
+    queue: str
+    host: PeerId
+    held: tuple[str, ...]
+    """Its rights."""
+
+
+def denied_shard_finding(shard: DeniedShard, host: str) -> Attention:
+    """Return what the operator is told about such a shard. ``host`` names its member."""
+    needed = f"queue-host:{shard.queue}"
+    text = f"A shard of the queue {shard.queue} takes and gives no messages, because {host} lacks the right {needed}"
+    admit = command("realm admit", shard.host, "--rights", ",".join([*shard.held, needed]), realm=shard.realm)
+    todo = f"On an admin, run {admit}. To take the right away, move its partitions first."
+    return Attention(kind="problem", level="warn", text=text, todo=todo, table="queues")
 
 
 def denied_capture_finding(own: PeerId, realm: str, capture: DeniedCapture) -> Attention:

@@ -11,32 +11,36 @@ from dep2p.base.encoding.structs import FieldError, convert_fields
 from dep2p.control.dashboard import DashboardClosed, DashboardLink, OpenDashboard
 from dep2p.control.monitor import LiveTopics, MonitorQuery, MonitorView, TableName, TopicSample
 from dep2p.control.spread import MessageSpread
+from dep2p.control.values import ValueListing
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import field_problem, query_fields, read_call
 from dep2p.daemon.api.route_rights import owner_only
 from dep2p.daemon.api.route_types import EVENTS, NETWORK_QUERY, REALM_QUERY, Flag, Query, RouteTypes, returns, takes
 from dep2p.daemon.api.routing import ApiRoute, path_text
-from dep2p.daemon.asgi import HIDES_PAYLOADS, ASGIApp, HttpRequest
+from dep2p.daemon.asgi import HIDES_PAYLOADS, SUMS_SHARDS, ASGIApp, HttpRequest
 from dep2p.daemon.problems import Problem, json_response
 from dep2p.daemon.tokens import IssuedToken
 from dep2p.errors import AccessDeniedError
 from dep2p.node.wiring.queue_store import load_queue_modules
 from dep2p.protocols.rights.right_set import RightKind
+lazy from dep2p.calls.mqtt_hint import pattern_of_filter
 lazy from dep2p.control.monitor import ROWS_MAX
 lazy from dep2p.daemon.api.monitor.feeds import SAMPLE_INTERVAL_S, ServerSentEvents, topic_samples
 lazy from dep2p.daemon.api.monitor.live_topics import REPORT_INTERVAL_S, live_topics
 lazy from dep2p.daemon.api.monitor.service import INTERVAL_S, NodeMonitor
 lazy from dep2p.daemon.api.monitor.spread import spread_of
+lazy from dep2p.daemon.api.monitor.values import list_values
 
-_monitors: Final = trio.lowlevel.RunVar[dict[Control, "NodeMonitor"]]("dep2p.monitors")
+_monitors: Final = trio.lowlevel.RunVar[dict[tuple[Control, bool], "NodeMonitor"]]("dep2p.monitors")
 
 
-async def _monitor(control: Control) -> "NodeMonitor":
+async def _monitor(control: Control, request: HttpRequest) -> "NodeMonitor":
     await load_queue_modules()
     _monitors.set(monitors := _monitors.get({}))
-    if control not in monitors:
-        monitors[control] = NodeMonitor(control)
-    return monitors[control]
+    sums_shards: bool = request.scope.get(SUMS_SHARDS, False)
+    if (control, sums_shards) not in monitors:
+        monitors[control, sums_shards] = NodeMonitor(control, sums_shards=sums_shards)
+    return monitors[control, sums_shards]
 
 
 def _query(request: HttpRequest) -> "MonitorQuery":
@@ -53,13 +57,13 @@ def _query(request: HttpRequest) -> "MonitorQuery":
 
 async def view(control: Control, request: HttpRequest) -> ASGIApp:
     """Return the node's health, its rates, and one page of a table."""
-    monitor = await _monitor(control)
+    monitor = await _monitor(control, request)
     return json_response(await monitor.view(_query(request), hides_texts=request.scope.get(HIDES_PAYLOADS, False)))
 
 
 async def views(control: Control, request: HttpRequest) -> ASGIApp:
     """Send a view now, and another every two seconds."""
-    monitor = await _monitor(control)
+    monitor = await _monitor(control, request)
     next_view = partial(monitor.view, _query(request), hides_texts=request.scope.get(HIDES_PAYLOADS, False))
     return ServerSentEvents(control.subscriptions, nullcontext(next_view), INTERVAL_S)
 
@@ -81,6 +85,17 @@ async def topic_reports(control: Control, request: HttpRequest) -> ASGIApp:
     realm, pattern = query.optional_text("realm"), query.optional_text("pattern")
     control.lifecycle.require_running()
     return ServerSentEvents(control.subscriptions, live_topics(control.node, realm, pattern), REPORT_INTERVAL_S)
+
+
+async def values(control: Control, request: HttpRequest) -> ASGIApp:
+    """List the retained values of a topic or a pattern, which may have MQTT's wildcards, and the shared folders."""
+    query = query_fields(request)
+    realm, pattern = query.optional_text("realm"), query.optional_text("pattern") or ">"
+    control.lifecycle.require_running()
+    try:
+        return json_response(await list_values(control, realm, pattern_of_filter(pattern) or pattern))
+    except ValueError as error:
+        raise query.wrong("pattern", str(error)) from None
 
 
 async def spread(control: Control, request: HttpRequest) -> ASGIApp:
@@ -137,6 +152,7 @@ ROUTES: list[ApiRoute] = [
         owner_only,
         RouteTypes((LiveTopics,), query={**REALM_QUERY, "pattern": str}, media_type=EVENTS),
     ),
+    ApiRoute("GET", "/v1/monitor/values", values, owner_only, returns(ValueListing, {**REALM_QUERY, "pattern": str})),
     ApiRoute("GET", "/v1/monitor/messages/{message}/spread", spread, owner_only, returns(MessageSpread, REALM_QUERY)),
     ApiRoute("POST", "/v1/dashboard/logins", open_dashboard, owner_only, takes(OpenDashboard, DashboardLink, 201)),
     ApiRoute("DELETE", "/v1/dashboard/logins", close_dashboard, owner_only, returns(DashboardClosed)),

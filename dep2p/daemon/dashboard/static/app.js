@@ -2,12 +2,12 @@
 // A page is { title, parent or menu, query(params), Page }: `query` asks the monitor, and `Page` draws its view.
 import { Outcome, outcome, question } from "./actions.js";
 import { call, login, loginProblem, mayAct, revision, useAnswer, useFeed } from "./api.js";
-import { age, count, inUtc, memberNames, plain, shortPeer, time } from "./format.js";
+import { age, count, inUtc, isPartial, learnMembers, plain, shortPeer, time } from "./format.js";
 import { channel } from "./pages/channel.js";
 import { deadLetters, letters } from "./pages/dead-letters.js";
 import * as lists from "./pages/lists.js";
 import { liveTopics } from "./pages/live-topics.js";
-import { mqtt, mqttSites } from "./pages/mqtt.js";
+import { mqtt, mqttSites, mqttSubscriptions } from "./pages/mqtt.js";
 import { netcheck, peers } from "./pages/network.js";
 import * as outbox from "./pages/outbox.js";
 import { overview } from "./pages/overview.js";
@@ -16,6 +16,7 @@ import * as realm from "./pages/realm.js";
 import { send } from "./pages/send.js";
 import { setAside } from "./pages/set-aside.js";
 import { topic, topics } from "./pages/topics.js";
+import { values } from "./pages/values.js";
 import { Empty, Failure, Field, Peer, State } from "./parts.js";
 import {
   html,
@@ -29,7 +30,6 @@ import {
   useState,
 } from "./preact.js";
 import { href, queryText, replace, route } from "./route.js";
-import { useWholeView } from "./shards.js";
 
 const PAGES = new Map(
   Object.entries({
@@ -37,10 +37,12 @@ const PAGES = new Map(
     peers,
     netcheck,
     mqtt,
+    "mqtt-subscriptions": mqttSubscriptions,
     "mqtt-sites": mqttSites,
     topics,
     topic,
     "live-topics": liveTopics,
+    values,
     queues,
     queue,
     channel,
@@ -61,10 +63,13 @@ const NO_PAGE = {
 const MENU = {
   "": ["overview"],
   Network: ["members", "health", "peers", "mqtt", "netcheck"],
-  Messages: ["topics", "live-topics", "queues", "dead-letters", "services", "sessions", "outbox", "streams", "send"],
+  Messages: [
+    ...["topics", "live-topics", "values", "queues", "dead-letters"],
+    ...["services", "sessions", "outbox", "streams", "send"],
+  ],
   Daemon: ["events", "log", "settings"],
 };
-const FOR_OPERATORS = ["live-topics", "send", "log", "settings"];
+const FOR_OPERATORS = ["live-topics", "values", "send", "log", "settings"];
 const NAMES_FRESH_S = 60;
 
 const theme = stored("theme", "system");
@@ -109,7 +114,7 @@ function Menu({ current, view }) {
       });
   const link = (name) =>
     html`<a href=${href(name)} aria-current=${name === current ? "page" : null} onClick=${() => setOpen(false)}>
-      ${PAGES.get(name).title}${badges[name] > 0 && html`<span class="badge warn">${count(badges[name])}<span class="unseen"> to look at</span></span>`}</a
+      ${PAGES.get(name).title}${badges[name] > 0 && html`<span class="badge warn">${count(badges[name])}${name === "dead-letters" && isPartial(figures) && "+"}<span class="unseen"> to look at</span></span>`}</a
     >`;
   return html`<header class="side ${open ? "open" : ""}">
     <button class="skip" onClick=${() => document.querySelector("h1").focus()}>Skip to the page</button>
@@ -153,17 +158,15 @@ function Contained({ children }) {
 async function learnNames(view) {
   if (!view) return;
   const { table } = await call("GET", "v1/monitor", { query: { table: "members", limit: 200 } });
-  memberNames.clear();
-  memberNames.set(view.peer_id, view.name);
-  for (const { peer, peer_name } of table.rows) if (peer_name) memberNames.set(peer, peer_name);
+  const own = Object.entries(view.own_names).map(([realm, peer_name]) => ({ realm, peer: view.peer_id, peer_name }));
+  learnMembers([...own, ...table.rows]);
 }
 
 function Dashboard({ page: name, params }) {
   const page = PAGES.get(name) ?? NO_PAGE;
   const { filter, sort, offset, ...subject } = params;
   const identity = name + queryText(subject);
-  const [{ view: ownView, viewOf }, setView] = useState({});
-  const view = useWholeView(ownView, identity);
+  const [{ view, viewOf }, setView] = useState({});
   const query = { filter, sort, offset, ...page.query(params) };
   const feedName = `${href(name, params)} ${revision.use()}`;
   const [frozenFeed, setFrozenFeed] = useState(null);

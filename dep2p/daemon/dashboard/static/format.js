@@ -1,5 +1,6 @@
 // Values as text.
 import { stored } from "./preact.js";
+import { route } from "./route.js";
 
 export const inUtc = stored("utc", false);
 export const UNKNOWN = "–";
@@ -46,18 +47,32 @@ export const time = known((seconds) => {
 
 export const counted = (value, noun) => `${count(value)} ${noun}${value === 1 ? "" : "s"}`;
 export const shortPeer = (peer) => `…${peer.slice(-6)}`;
-/** The names of members by peer id, for answers that have only ids. The frame keeps them fresh. */
-export const memberNames = new Map();
-export const peerLabel = (row) => plain(row.peer_name || memberNames.get(row.peer)) || shortPeer(row.peer);
+/** Whether the node's counts of queued messages leave out shards. */
+export const isPartial = (figures) => figures.partial_queues + figures.unread_queues > 0;
+/** A count, with a plus sign if it leaves something out. */
+export const atLeast = (value, isPart, format = count) => `${format(value)}${isPart && value != null ? "+" : ""}`;
+
+let members = new Map();
+/** Takes rows of { realm, peer, peer_name }, for answers that have only ids. The frame keeps them fresh. */
+export const learnMembers = (rows) => (members = Map.groupBy(rows, (row) => row.peer));
+/** A member's name in a realm, by default that of the page. Without a realm, all its names. */
+export function nameOf(peer, realm = route.get().params.realm) {
+  const rows = (members.get(peer) ?? []).filter((row) => row.peer_name && (!realm || row.realm === realm));
+  return [...new Set(rows.map((row) => row.peer_name))].join(" / ");
+}
+export const peerLabel = (row) => plain(row.peer_name || nameOf(row.peer, row.realm)) || shortPeer(row.peer);
 /** A member may have chosen its own name, so the end of its id stands beside it. */
-export const nameAndEnd = (peer) => `${plain(memberNames.get(peer))} ${shortPeer(peer)}`.trimStart();
+export const nameAndEnd = (peer, realm) => `${plain(nameOf(peer, realm))} ${shortPeer(peer)}`.trimStart();
 
 /** Text of a peer with its invisible characters spelt out: they could reverse or hide what stands beside them. */
 export const plain = (text) =>
   String(text ?? "").replace(/(?![\n\t])[\p{Cc}\p{Cf}]/gu, (char) => `\\u{${char.codePointAt(0).toString(16)}}`);
 
 /** A sentence with names and ends in place of its peer ids, as the tables have them. */
-export const brief = (text) => plain(text).replace(/\b12D3KooW\w{44}\b/g, nameAndEnd);
+export const brief = (text, realm) => plain(text).replace(/\b12D3KooW\w{44}\b/g, (peer) => nameAndEnd(peer, realm));
+
+/** A word of a command, quoted as a shell needs it. */
+export const shellWord = (text) => (/^[\w.-]+$/.test(text) ? text : `'${text.replaceAll("'", `'"'"'`)}'`);
 
 export const decoded = (base64) => Uint8Array.from(atob(base64), (char) => char.charCodeAt(0));
 /** The size of a payload in base64. */

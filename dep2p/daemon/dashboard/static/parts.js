@@ -1,6 +1,7 @@
 // Small parts that all pages use.
-import { brief, decoded, memberNames, payload, plain, shortPeer, UNKNOWN } from "./format.js";
-import { html } from "./preact.js";
+import { brief, decoded, nameOf, payload, plain, shortPeer, UNKNOWN } from "./format.js";
+import { html, useEffect, useState } from "./preact.js";
+import { href, setParams } from "./route.js";
 
 const TONES = new Map(
   Object.entries({
@@ -10,11 +11,11 @@ const TONES = new Map(
     ],
     warn: [
       ...["relayed", "limited relay", "no consumer", "paused", "detached", "warning", "warn", "draining", "stopping"],
-      ...["stalled", "channels paused"],
+      ...["stalled", "channels paused", "shards unreachable", "behind", "partly unknown"],
     ],
     bad: [
       ...["down", "failed", "expired", "error", "critical", "fail", "none", "offline", "removed", "missed messages"],
-      ...["failing", "unreachable"],
+      ...["failing", "readers failing", "unreachable"],
     ],
   }).flatMap(([tone, words]) => words.map((word) => [word, tone])),
 );
@@ -24,9 +25,9 @@ export const State = ({ word }) =>
   word ? html`<span class="state ${TONES.get(word) ?? ""}">${plain(word)}</span>` : UNKNOWN;
 
 /** A peer. The end of its id always stands beside its name, which it may have chosen itself. */
-export function Peer({ peer, name }) {
+export function Peer({ peer, name, realm }) {
   if (!peer) return UNKNOWN;
-  const shown = plain(name || memberNames.get(peer));
+  const shown = plain(name || nameOf(peer, realm));
   return html`<span class="peer" title=${peer}
     >${shown && html`<bdi>${shown}</bdi> `}<code>${shortPeer(peer)}</code></span
   >`;
@@ -35,6 +36,7 @@ export function Peer({ peer, name }) {
 /** A command in backticks. A backtick in a quoted argument belongs to that argument. */
 const COMMAND = /`((?:[^`'"]|'[^']*'|"[^"]*")*)`/;
 const HANDLER_FAILED = "D5002";
+const SIGNATURE_HEADER = "$dep2p/signed";
 
 /** A sentence with `commands` in it. A command keeps its whole peer ids, so that it runs as shown. */
 export const Prose = ({ text }) =>
@@ -70,6 +72,34 @@ export const Failure = ({ problem, action }) =>
     </div>
   </div>`;
 
+/** The realms of a page that shows one at a time. */
+export const RealmTabs = ({ page, realms, realm }) =>
+  realms.length > 1 &&
+  html`<${Tabs} label="Realm" tabs=${realms.map((name) => [plain(name), href(page, { realm: name }), name === realm])} />`;
+
+/** Puts the first realm into the address of such a page, so that the page keeps it. */
+export const useFirstRealm = (realms, realm) =>
+  useEffect(() => {
+    if (!realm && realms.length) setParams({ realm: realms[0] });
+  }, [realms.length, realm]);
+
+export function Copy({ text }) {
+  const [label, setLabel] = useState("Copy");
+  const copy = () =>
+    navigator.clipboard.writeText(text).then(
+      () => setLabel("Copied"),
+      () => setLabel("The browser refuses: select the text"),
+    );
+  return html`<button onClick=${copy}>${label}</button>`;
+}
+
+/** The fields of a stored message, below its id. */
+export const fact = (name, text) => html`<small>${name} <code class="exact">${plain(text)}</code></small>`;
+export const headerFacts = (headers) =>
+  Object.entries(headers)
+    .filter(([name]) => name !== SIGNATURE_HEADER)
+    .map(([name, value]) => fact("Header", `${name}: ${JSON.stringify(value)}`));
+
 export const Facts = ({ facts }) =>
   html`<dl class="facts">
     ${Object.entries(facts).map(
@@ -89,21 +119,24 @@ export const Tabs = ({ label, tabs }) =>
 
 function download(base64, file) {
   // With another type, a browser might render what a peer wrote as a page of this origin.
-  const href = URL.createObjectURL(new Blob([decoded(base64)], { type: "application/octet-stream" }));
-  Object.assign(document.createElement("a"), { href, download: file }).click();
-  URL.revokeObjectURL(href);
+  const url = URL.createObjectURL(new Blob([decoded(base64)], { type: "application/octet-stream" }));
+  Object.assign(document.createElement("a"), { href: url, download: file }).click();
+  URL.revokeObjectURL(url);
 }
 
-/** A payload; a long one is folded. `file` names the download of a long or binary one, if `data` is all of it. */
-export function Payload({ data, size_bytes, file }) {
+/**
+ * A payload; a long one is folded, unless the user has asked for it and so `isWhole`. `file` names the download of a
+ * long or binary one, if `data` is all of it.
+ */
+export function Payload({ data, size_bytes, file, isWhole = false }) {
   const { text, isBinary } = payload(data, size_bytes);
   const isLong = text.length > 80;
-  const shown = isLong
+  const shown = isLong && !isWhole
     ? html`<details>
         <summary><code>${text.slice(0, 40)} …</code></summary>
         <pre>${text}</pre>
       </details>`
-    : html`<code class="exact">${text}</code>`;
+    : html`<code class="exact ${isWhole ? "whole" : ""}">${text}</code>`;
   const save = html`<button aria-label="Download ${file}" onClick=${() => download(data, file)}>Download</button>`;
   return [shown, file && (isLong || isBinary) && save];
 }

@@ -1,5 +1,5 @@
 // Figures over time. The legend has the newest values, or those under the pointer; a screen reader gets a summary.
-import { byteRate, clock, number } from "./format.js";
+import { atLeast, byteRate, clock, number } from "./format.js";
 import { Card } from "./parts.js";
 import { html, useLayoutEffect, useRef, useState } from "./preact.js";
 
@@ -47,8 +47,8 @@ function options(lines, format, onPoint) {
   };
 }
 
-/** `series` names up to three series of `history`: { in_per_s: "in" }. */
-export function Plot({ title, history, series, format = number }) {
+/** `series` names up to three series of `history`: { in_per_s: "in" }. `isPart`: the newest values leave out shards. */
+export function Plot({ title, history, series, format = number, isPart = false }) {
   const [box, plot] = [useRef(), useRef()];
   const [point, setPoint] = useState(null);
   const lines = Object.entries(series).map(([name, label]) => ({ label, values: history[name] }));
@@ -69,7 +69,7 @@ export function Plot({ title, history, series, format = number }) {
   const summary = lines.map(({ label, values }) => `${label} at most ${format(Math.max(0, ...values))}`).join(", ");
   const legend = lines.map(
     ({ label, values }, index) =>
-      html`<span class="legend plot-${index}">${label} <b>${format(values.at(point ?? -1))}</b></span>`,
+      html`<span class="legend plot-${index}">${label} <b>${atLeast(values.at(point ?? -1), isPart && point === null, format)}</b></span>`,
   );
   return html`<${Card} title=${title} tools=${legend}
     ><div class="plot" ref=${box} role="img" aria-label="${title}: ${summary}"

@@ -21,11 +21,12 @@ export const column = (field, title, kind = "text") => ({ field, title, kind });
 
 function cell(row, { field, kind }) {
   const value = row[field];
-  if (kind in NUMBERS) return row[`${field}_is_partial`] ? `${NUMBERS[kind](value)}+` : NUMBERS[kind](value);
-  if (field === "error" && value) return html`<bdi title=${format.plain(value)}>${format.brief(value)}</bdi>`;
+  const isPart = row[`${field}_is_partial`] || (row.is_partial && field !== "consumers");
+  if (kind in NUMBERS) return format.atLeast(value, isPart, NUMBERS[kind]);
+  if (field === "error" && value) return html`<bdi title=${format.plain(value)}>${format.brief(value, row.realm)}</bdi>`;
   if (kind === "time") return format.time(value);
   if (kind === "state") return html`<${State} word=${row[`${field}_label`] || value} />`;
-  if (kind === "peer") return html`<${Peer} peer=${value} name=${row[`${field}_name`]} />`;
+  if (kind === "peer") return html`<${Peer} peer=${value} name=${row[`${field}_name`]} realm=${row.realm} />`;
   return value ? html`<${kind === "code" ? "code" : "bdi"}>${format.plain(value)}<//>` : format.UNKNOWN;
 }
 
@@ -91,6 +92,16 @@ export function Filter({ label }) {
     value=${typing ?? route.get().params.filter ?? ""}
     onInput=${type}
   />`;
+}
+
+/** A page of rows that the browser has, in the form of a view's table. `text(row)` is what the filter searches. */
+export function pageOf(all, columns, { filter = "", sort = columns[0].field, offset = 0 }, text) {
+  const words = filter.toLowerCase().split(/\s+/);
+  const rows = all.filter((row) => words.every((word) => text(row).toLowerCase().includes(word)));
+  const [field, sign] = sort.startsWith("-") ? [sort.slice(1), -1] : [sort, 1];
+  rows.sort((a, b) => sign * ((a[field] > b[field]) - (a[field] < b[field])));
+  const start = Number(offset) < rows.length ? Number(offset) : 0;
+  return { columns, rows: rows.slice(start, start + PAGE_ROWS), offset: start, matching: rows.length, total: all.length, sort };
 }
 
 /**

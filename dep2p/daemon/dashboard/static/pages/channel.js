@@ -4,7 +4,7 @@ import { brief, plain } from "../format.js";
 import { Card, Failure } from "../parts.js";
 import { html } from "../preact.js";
 import { column, Table } from "../table.js";
-import { channelActions, deadLink, place, Shard, Unreachable, useQueue, withShards } from "./queues.js";
+import { channelActions, deadLink, place, Shard, Unreachable, useQueue } from "./queues.js";
 
 const CONSUMERS = [
   column("consumer", "Consumer"),
@@ -27,10 +27,10 @@ function Channel({ view, params: { name, channel, realm = "" } }) {
     in_flight: info && !info.shards?.length ? each.in_flight : null, // a controller does not know it
     partitions: each.partitions.join(", "),
   }));
-  const { columns, rows } = withShards(view.table, info);
+  const { columns, rows } = view.table;
   return html`<${Failure} problem=${problem} />
     <${Shard} info=${info} realm=${realm} />
-    <${Unreachable} info=${info} />
+    <${Unreachable} info=${info} realm=${realm} />
     <${Card} title="Channel ${plain(channel)}">
       <${Table}
         label="Channel"

@@ -1,9 +1,9 @@
 // The tree of topics that have messages, with their rates and last values.
 import { hasRight, mayAct, useFeed } from "../api.js";
 import { count, plain } from "../format.js";
-import { Card, Empty, Failure, Payload, submitted, Tabs } from "../parts.js";
-import { html, useEffect, useState } from "../preact.js";
-import { href, setParams } from "../route.js";
+import { Card, Empty, Failure, Payload, RealmTabs, submitted, useFirstRealm } from "../parts.js";
+import { html, useState } from "../preact.js";
+import { href } from "../route.js";
 import { column, Filter, Table } from "../table.js";
 import { BRANCHES_SHOWN, TopicTree } from "../topic-tree.js";
 
@@ -77,12 +77,9 @@ function LiveTopics({ view, params: { realm, filter }, frozen }) {
     history.replaceState({ pattern }, "");
     setPattern(pattern);
   }
-  useEffect(() => {
-    if (!realm && view.realms.length) setParams({ realm: view.realms[0] });
-  }, [view.realms.length]);
+  useFirstRealm(view.realms, realm);
   if (!mayAct()) return html`<${Empty} text="A read-only login cannot see payloads." />`;
   if (!realm) return !view.realms.length && html`<${Empty} text="This node is not in any realm." />`;
-  const tabs = view.realms.map((name) => [plain(name), href("live-topics", { realm: name }), name === realm]);
   const form = html`<form
     class="buttons follow"
     aria-label="Follow a pattern"
@@ -92,7 +89,7 @@ function LiveTopics({ view, params: { realm, filter }, frozen }) {
     <button class="primary">Follow</button>
     ${pattern && html`<button type="button" onClick=${() => follow(null)}>Stop</button>`}
   </form>`;
-  return html`${tabs.length > 1 && html`<${Tabs} label="Realm" tabs=${tabs} />`}
+  return html`<${RealmTabs} page="live-topics" realms=${view.realms} realm=${realm} />
     ${hasRight(view, realm, "subscribe") && form}
     <${Tree} key=${pattern} ...${{ realm, pattern, filter, frozen }} />`;
 }

@@ -1,5 +1,5 @@
 // The first page: is the node well, and what needs its operator.
-import { byteRate, count, counted, number } from "../format.js";
+import { atLeast, byteRate, count, counted, isPartial, number } from "../format.js";
 import { Card, Findings } from "../parts.js";
 import { Plot } from "../plot.js";
 import { html } from "../preact.js";
@@ -49,6 +49,8 @@ function linkOf({ table, filter, set_aside }) {
 
 function Overview({ view }) {
   const { figures, attention, history } = view;
+  const isPart = isPartial(figures);
+  const queued = (value) => (figures.unread_queues ? "…" : atLeast(value, isPart));
   const findings = attention.map((each) => ({ ...each, to: linkOf(each) }));
   if (view.members_with_findings) {
     findings.push({
@@ -58,7 +60,10 @@ function Overview({ view }) {
       to: href("health"),
     });
   }
-  return html` ${findings.length ? html`<${Card} title="Needs attention"><${Findings} findings=${findings} /><//>` : html`<p class="banner good"><strong>Nothing needs attention.</strong></p>`}
+  const allClear = figures.unread_queues
+    ? html`<p class="banner plain">Reading the shards of ${counted(figures.unread_queues, "queue")}…</p>`
+    : html`<p class="banner good"><strong>Nothing needs attention.</strong></p>`;
+  return html` ${findings.length ? html`<${Card} title="Needs attention"><${Findings} findings=${findings} /><//>` : allClear}
     ${!figures.members_known && html`<${Card} title="First steps"><${Findings} findings=${firstSteps(view)} /><//>`}
     <div class="figures">
       <${Figure}
@@ -77,14 +82,14 @@ function Overview({ view }) {
       <${Figure}
         page="queues"
         label="Waiting"
-        value=${count(figures.waiting)}
+        value=${queued(figures.waiting)}
         note="in ${counted(figures.queues, "queue")}"
       />
       <${Figure}
         page="dead-letters"
         label="Dead letters"
-        value=${count(figures.dead)}
-        note="in all channels"
+        value=${queued(figures.dead)}
+        note=${isPart ? "without some shards" : "in all channels"}
         bad=${figures.dead}
       />
       <${Figure}
@@ -106,6 +111,7 @@ function Overview({ view }) {
       />
       <${Plot}
         title="Queued messages"
+        isPart=${isPart}
         history=${history}
         series=${{ waiting: "waiting", in_flight: "in flight", dead: "dead" }}
       />

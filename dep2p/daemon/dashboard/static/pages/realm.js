@@ -1,8 +1,8 @@
 // The node's realms: members, roles, invites and removals.
 import { Action } from "../actions.js";
 import { call, hasRight, mayAct, path, post } from "../api.js";
-import { peerLabel, shortPeer } from "../format.js";
-import { Tabs } from "../parts.js";
+import { peerLabel, plain, shortPeer } from "../format.js";
+import { Copy, Tabs } from "../parts.js";
 import { html } from "../preact.js";
 import { href } from "../route.js";
 import { LiveTable } from "../table.js";
@@ -19,7 +19,6 @@ const FIRST_ROTATION =
   "From then on the realm's secret and its earlier invites admit no node, and members that this node does not know are excluded too.";
 
 function Invite({ realm: { name: realm, kind } }) {
-  const role = kind === "governed" ? [{ label: "Role", name: "role", options: ROLES }] : [];
   const ask =
     kind === "shared secret"
       ? { text: "The invite holds the realm's secret: it admits any number of admins, until the realm's first rotation." }
@@ -27,7 +26,7 @@ function Invite({ realm: { name: realm, kind } }) {
           text: "The invite admits one machine.",
           fields: [
             { label: "Name", name: "name" },
-            ...role,
+            { label: "Role", name: "role", options: ROLES },
             { label: "Valid for", name: "life", value: "86400", options: LIVES },
           ],
         };
@@ -38,6 +37,7 @@ function Invite({ realm: { name: realm, kind } }) {
     return html`<div>
       Send this as you would a password, for <code class="command">dep2p realm join</code>:
       <pre class="secret">${reply.invite}</pre>
+      <${Copy} key=${reply.invite} text=${reply.invite} />
     </div>`;
   }
   return html`<${Action}
@@ -73,20 +73,33 @@ function memberActions(row, view) {
     fields: [{ label: "Reason, which the member also sees", name: "reason" }],
     typed: peer.slice(-6),
   };
-  async function askRemoval() {
-    const { holdings } = await call("GET", path`v1/realms/${realm}/members/${peer}/holdings`);
-    const warning = ({ what, command }) => ({ text: `This cuts off ${what}. To move it first:`, command });
-    return { ...removal, warnings: holdings.map(warning) };
+  /** What a removal would cut off, or a new role. */
+  async function warningsOf(role) {
+    const target = path`v1/realms/${realm}/members/${peer}/holdings`;
+    const { holdings, has_answered } = await call("GET", target, { query: { role } });
+    const warnings = holdings.map(({ what, command }) => ({ text: `This cuts off ${what}. To move it first:`, command }));
+    const silent = { text: `${name} does not answer, so it may store queues or shards of which nobody else knows.` };
+    return has_answered === false ? [...warnings, silent] : warnings;
   }
+  const askRemoval = async () => ({ ...removal, warnings: await warningsOf() });
   const remove = ({ reason }) =>
     post(path`v1/realms/${realm}/removals`, { peer, reason }).then(() => `Removed ${name}.`);
+  const limits = row.role_note ? `It has listed ${row.role_note}. It keeps those that the role has, and gets no others. ` : "";
   const change = {
     title: `Change the role of ${name}`,
-    text: "Use the command line to appoint or demote an admin.",
+    text: `${limits}Use the command line to appoint or demote an admin.`,
     fields: [{ label: "Role", name: "role", value: row.role, options: ROLES }],
+    async next({ role }) {
+      const warnings = role === row.role ? [] : await warningsOf(role);
+      const text = "What it stores is out of reach until it has the rights again.";
+      return warnings.length > 0 && { title: `Give ${name} the role ${role}?`, text, warnings };
+    },
   };
-  const admit = ({ role }) =>
-    post(path`v1/realms/${realm}/certificates`, { peer, role }).then(() => `${name} has the role ${role}.`);
+  async function admit({ role }) {
+    const { members } = await post(path`v1/realms/${realm}/certificates`, { peer, role });
+    const { rights } = members.find((each) => each.peer === peer);
+    return `${name} has the role ${role}${row.role_note ? `, with the rights: ${plain(rights.join(", ")) || "none"}` : ""}.`;
+  }
   const mayChange = hasRight(view, realm, "admin") && !row.is_appointed;
   return html`<${Ping} row=${row} />
     ${mayChange && row.role && row.role !== "admin" && html`<${Action} label="Set role" about="of ${name}" ask=${change} run=${admit} />`}
