@@ -274,7 +274,7 @@ def test_a_failing_reader_is_shown_and_its_messages_are_retried_and_dropped(pair
     command = [sys.executable, "-m", "dep2p", "--data-dir", pair.ann.data_dir, "queue"]
     assert "2 set aside" in subprocess.check_output([*command, "info", "readings", "--realm", "zoo"], text=True)
     page.get_by_role("link", name="2 set aside by database").click()
-    expect(row_of(page, "Set aside", "sensors.north")).to_contain_text(re.compile(r"north is NaN\d+KeyErrorlater"))
+    expect(row_of(page, "Set aside", "sensors.north")).to_contain_text(re.compile(r"north is NaN.*B\d+KeyErrorlater"))
     look(page, "set-aside")
     bad.remove(b"north is NaN")
     page = log_in(pair.web)
