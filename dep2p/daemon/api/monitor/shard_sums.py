@@ -3,6 +3,7 @@
 `top` and `check` count only what this node stores, or each dead letter would raise an alert on two members.
 """
 
+import logging
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -14,6 +15,8 @@ from dep2p.control.monitor import BacklogRow, ChannelBacklogRow
 from dep2p.daemon.api.context import Control
 from dep2p.errors import Dep2pError
 from dep2p.protocols.queues.admin import ChannelInfo, QueueInfo
+
+_logger = logging.getLogger("dep2p.daemon.monitor")
 
 _FRESH_S: Final = 10.0
 _OF_SUBJECT_FRESH_S: Final = 1.0
@@ -72,6 +75,7 @@ class ShardSums:
         self._control = control
         self._queues: dict[_QueueKey, _Readings] = {}
         self._turns = trio.CapacityLimiter(_ASKED_AT_ONCE)
+        self._has_failed = False
 
     async def refresh(self, queues: Iterable[_QueueKey], subject: _QueueKey) -> None:
         """Begin the readings that are due, and wait briefly for them. ``queues``: all distributed queues."""
@@ -94,6 +98,10 @@ class ShardSums:
             readings.last = _Reading(trio.current_time(), info)
         except Dep2pError:  # it was deleted, or its store fails, which has its own finding
             readings.last = None
+        except Exception:  # a fault of a display must not end the node
+            if not self._has_failed:
+                _logger.exception("the monitor could not read the shards of a queue")
+            self._has_failed, readings.last = True, None
         finally:
             readings.done = None
             done.set()
