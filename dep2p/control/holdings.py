@@ -27,19 +27,21 @@ class MemberHoldings(Reply, frozen=True):
     """False if the member itself could not be asked, so that it may have more."""
 
 
-def may_cut_off(rights: RightSet) -> bool:
-    """Whether a member with these rights could be unable to serve something that it stores."""
-    return not (rights.allows(RightKind.QUEUE_HOST) and rights.allows(RightKind.SUBSCRIBE))
+def may_cut_off(old: RightSet, new: RightSet) -> bool:
+    """Whether this change of a member's rights could keep it from serving something that it stores."""
+    keeps_all = new == old or (new.allows(RightKind.QUEUE_HOST) and new.allows(RightKind.SUBSCRIBE))
+    return old.allows_some(RightKind.QUEUE_HOST) and not keeps_all
 
 
-def cut_off_by(found: MemberHoldings, rights: RightSet) -> MemberHoldings:
-    """Return the holdings that a member cannot serve with these rights."""
+def cut_off_by(found: MemberHoldings, old: RightSet, new: RightSet) -> MemberHoldings:
+    """Return the holdings that a member can serve with its old rights, as far as is known, and not with the new."""
 
-    def is_served(each: MemberHolding) -> bool:
+    def is_served(each: MemberHolding, rights: RightSet) -> bool:
         may_read = not each.pattern or rights.allows(RightKind.SUBSCRIBE, each.pattern)
         return may_read and rights.allows(RightKind.QUEUE_HOST, each.queue or EVERY_NAME)
 
-    return MemberHoldings(tuple(each for each in found.holdings if not is_served(each)), found.has_answered)
+    served = (each for each in found.holdings if not each.queue or is_served(each, old))
+    return MemberHoldings(tuple(each for each in served if not is_served(each, new)), found.has_answered)
 
 
 def shard_holding(realm: str, queue: str, partition: int | None) -> MemberHolding:

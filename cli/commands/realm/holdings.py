@@ -19,18 +19,22 @@ ForceOption = Annotated[
 
 
 async def holdings_of(
-    run: Invocation, client: "Client", realm: str | None, peers: Sequence[str], rights: "RightSet | None" = None
+    run: Invocation,
+    client: "Client",
+    realm: str | None,
+    peers: Sequence[str],
+    change: "tuple[RightSet, RightSet] | None" = None,
 ) -> list[str]:
     """Return a sentence for each holding of these members, with the command that moves it.
 
-    With ``rights``, only for those that these rights do not allow.
+    With ``change``, the old and the new rights, only for those that it cuts off.
     """
     sentences: list[str] = []
     for peer in peers:
         found = await client.governance(realm)._holdings(peer)  # pyright: ignore[reportPrivateUsage]
         if not found.has_answered:
             run.warn(f"{short_peer(peer)} does not answer, so it may store queues or shards of which nobody else knows")
-        holdings = (found if rights is None else cut_off_by(found, rights)).holdings
+        holdings = (found if change is None else cut_off_by(found, *change)).holdings
         sentences += [f"{short_peer(peer)} has {each.what}. To move it first: {each.command}" for each in holdings]
     return sentences
 

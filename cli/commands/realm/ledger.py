@@ -176,8 +176,11 @@ def admit(
             wanted = replace(terms, role=new_role, rights=new_role.rights) if all_rights else terms
             new_rights = rights_after(wanted, old_role, old_rights)
             is_limited = not rights and new_role is not old_role and new_rights != new_role.rights
-            if new_rights != old_rights and may_cut_off(new_rights):
-                holdings = await holdings_of(run, client, realm, [found], new_rights)
+            if is_limited:  # a daemon of 0.16.0 would grant all rights of the role
+                wanted = replace(wanted, rights=new_rights)
+            change = old_rights.for_name(member.name), new_rights.for_name(member.name if name is None else name)
+            if may_cut_off(*change):
+                holdings = await holdings_of(run, client, realm, [found], change)
                 confirm_cutting_off(run, holdings, force=force, is_removal=False)
         after = await client.governance(realm).admit(found, wanted, authority=key)
         if is_limited:

@@ -57,8 +57,10 @@ async def holdings(control: Control, request: HttpRequest) -> Reply:
     present = next((each for each in _governance(control, request).ledger().members if each.peer == peer), None)
     if role is None or present is None:
         return await search.of(peer)
-    rights = rights_after(MemberTerms(role=Role.parse(role)), Role(present.role), RightSet(present.rights))
-    return cut_off_by(await search.of(peer), rights) if may_cut_off(rights) else MemberHoldings(())
+    old = RightSet(present.rights)
+    new = rights_after(MemberTerms(role=Role.parse(role)), Role(present.role), old)
+    change = old.for_name(present.name), new.for_name(present.name)
+    return cut_off_by(await search.of(peer), *change) if may_cut_off(*change) else MemberHoldings(())
 
 
 async def rotate(control: Control, request: HttpRequest) -> Reply:
