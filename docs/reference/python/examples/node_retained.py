@@ -1,6 +1,6 @@
 """Keep the current value of a topic (node).
 
-Shows: Node.retained, CaughtUp, RetainOptions
+Shows: Node.retained, CaughtUp, RetainedMessages, RetainOptions
 """
 
 import trio
