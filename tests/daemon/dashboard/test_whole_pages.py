@@ -49,7 +49,12 @@ def test_values_are_listed_filtered_set_and_deleted(pair, ann, web, log_in):
     for text, table, topics in (("sensors/#", "Values of sensors.>", 1), ("prices", "Values", 2)):
         page.get_by_role("searchbox").fill(text)
         expect(page.get_by_role("table", name=table, exact=True).locator("tbody tr")).to_have_count(topics)
-    for text, said in (("1,90", "its readers would lose it"), ("1.90", "Set prices.tea.")):
+    click(page, "Set a value")
+    for name, text in (("topic", "prices/eggs"), ("data", "2")):
+        page.get_by_role("dialog").locator(f"[name={name}]").fill(text)
+    click(page.get_by_role("dialog"), "Set a value")
+    expect(page.locator(".outcome")).to_contain_text("write prices.eggs")
+    for text, said in (("1,90", "would lose"), ('"cheap"', "would lose"), ("1.90", "Set prices.tea.")):
         click(page, "Set prices.tea")
         page.get_by_role("dialog").get_by_label("Value").fill(text)
         click(page.get_by_role("dialog"), "Set")
@@ -98,6 +103,7 @@ def test_a_role_says_what_it_ends_and_widens_no_rights(pair, ann, log_in):
     click(dialog, "Set role")
     expect(page.locator(".outcome")).to_contain_text("web-1 has the role reader.")
     show(page, "overview", "because web-1 lacks the right queue-host:bills")
+    show(page, "queue?realm=zoo&name=bills", "because web-1 lacks the right")
     (remedy,) = [each for each in advised(page) if each[:2] == ["realm", "admit"]]
     assert run(pair.ann, *remedy).returncode == 0
     until(lambda: not queues.info("bills").away, "the shard works again")

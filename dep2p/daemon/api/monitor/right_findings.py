@@ -33,7 +33,7 @@ def denied_shard_finding(shard: DeniedShard, host: str) -> Attention:
     text = f"A shard of the queue {shard.queue} takes and gives no messages, because {host} lacks the right {needed}"
     admit = command("realm admit", shard.host, "--rights", ",".join([*shard.held, needed]), realm=shard.realm)
     todo = f"On an admin, run {admit}. To take the right away, move its partitions first."
-    return Attention(kind="problem", level="warn", text=text, todo=todo, table="queues")
+    return Attention(kind="problem", level="warn", text=text, todo=todo, table="queues", filter=shard.queue)
 
 
 def denied_capture_finding(own: PeerId, realm: str, capture: DeniedCapture) -> Attention:

@@ -19,21 +19,21 @@ const COLUMNS = [
 
 const keyOf = ({ submitter, name }) => `${submitter}/${name}`;
 
-function stateOf({ total, submitted, finished, failed, failing, is_cancelled, is_partial, is_deleted }) {
+function stateOf({ total, submitted, finished, failed, failing, is_cancelled, is_partial }) {
   const hasEnded = finished + failed >= total;
   if (is_cancelled) return "cancelled";
   if (hasEnded) return failed ? "failed" : "finished";
   if (is_partial) return "partly unknown";
-  if (is_deleted) return "deleted";
   return failed || failing ? "failing" : submitted < total ? "being submitted" : "open";
 }
 
 export function Batches({ realm, info: { name: queue, shard_of, away, channels, batches = [], ended_batches = [] } }) {
   const ended = ended_batches.filter((each) => !batches.some((other) => keyOf(other) === keyOf(each)));
   const rows = [...batches, ...ended.map((each) => ({ ...each, is_deleted: true }))]
-    .map((each) => ({ ...each, realm, key: keyOf(each), is_partial: away?.length > 0 }))
     .map((each) => (shard_of ? { ...each, total: each.submitted } : each))
-    .map((each) => ({ ...each, state: stateOf(each) }));
+    // A shard that restarts forgets its part of an ended batch.
+    .map((each) => ({ ...each, is_partial: away?.length > 0 || (each.is_deleted && each.submitted < each.total) }))
+    .map((each) => ({ ...each, realm, key: keyOf(each), state: stateOf(each) }));
   if (!rows.length) return null;
   function failures({ name, failed, channel, is_partial }) {
     const text = atLeast(failed, is_partial);

@@ -1,7 +1,7 @@
 // The retained values of a realm, and its shared folders.
 import { Action } from "../actions.js";
 import { call, hasRight, mayAct, path, post, revision, seldom, useAnswer } from "../api.js";
-import { count, counted, decoded, payload, plain, time } from "../format.js";
+import { count, counted, decoded, nameOf, payload, plain, time } from "../format.js";
 import { Card, Empty, Failure, Payload, RealmTabs, useFirstRealm } from "../parts.js";
 import { html, useRef } from "../preact.js";
 import { column, LiveTable, pageOf, Table } from "../table.js";
@@ -10,6 +10,7 @@ import { column, LiveTable, pageOf, Table } from "../table.js";
 const REPEATED_BYTES_MAX = 65536;
 const REPEATED_VALUES_MAX = 500;
 const PATTERN = /(^|[./])([*+]([./]|$)|[>#]$)/;
+const COMMA = /^-?\d+,\d+$/;
 const JSON_TYPE = "application/json";
 const VALUES = [
   column("topic", "Topic"),
@@ -62,22 +63,26 @@ function SetValue({ realm, row }) {
     ].filter(Boolean),
   };
   async function set({ topic = row.topic, data, life }) {
+    if (!row && topic.includes("/"))
+      throw new Error(`Dots separate the levels of a topic: write ${topic.split("/").filter(Boolean).join(".")}`);
     const { values } = await call("GET", "v1/monitor/values", { query: { realm, pattern: topic } });
-    const type = values.find((each) => each.topic === topic)?.content_type;
-    if (type === JSON_TYPE && !isJson(data))
-      throw new Error(`The value of ${topic} is JSON, and its readers would lose it: write it like 1.90 or "text"`);
+    const present = values.find((each) => each.topic === topic);
+    const type = present?.content_type;
+    if (kindOf(data) !== "number" && (present ? kindOf(payload(present.data).text) === "number" : COMMA.test(data)))
+      throw new Error(`Readers of numbers would lose ${topic}: write a number like 1.90${present ? ", or delete the value first" : ""}`);
+    if (type === JSON_TYPE && !kindOf(data)) throw new Error(`The value of ${topic} is JSON, and the new one is not`);
     await retain(realm, topic, { data, expiry_s: Number(life) || null, headers: type ? { "content-type": type } : null });
     return `Set ${plain(topic)}.`;
   }
   return html`<${Action} label=${row ? "Set" : "Set a value"} about=${row?.topic} tone=${row ? "" : "primary"} ask=${ask} run=${set} />`;
 }
 
-function isJson(text) {
+/** The type of a text as JSON, or null. */
+function kindOf(text) {
   try {
-    JSON.parse(text);
-    return true;
+    return typeof JSON.parse(text);
   } catch {
-    return false;
+    return null;
   }
 }
 
@@ -108,7 +113,7 @@ function Listing({ view, realm, params }) {
       expires_in_s: each.expires_s && each.expires_s - view.time_s,
       life_s: each.expires_s && Math.ceil(each.expires_s - view.time_s),
     }));
-  const text = (row) => `${row.topic} ${row.mqtt_name} ${payload(row.data).text}`;
+  const text = ({ topic, sender, data }) => `${topic} ${topic.replaceAll(".", "/")} ${nameOf(sender)} ${payload(data).text}`;
   const mayWrite = hasRight(view, realm, "publish");
   const again = html`<button onClick=${() => revision.set(revision.get() + 1)}>Read again</button>`;
   const notes = data && [
