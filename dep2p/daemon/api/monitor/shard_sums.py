@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from dep2p.control.monitor import BacklogRow, ChannelBacklogRow
 from dep2p.daemon.api.context import Control
 from dep2p.errors import Dep2pError
-from dep2p.protocols.queues.admin import ChannelInfo, QueueInfo
+lazy from dep2p.protocols.queues.admin import ChannelInfo, QueueInfo
 
 _logger = logging.getLogger("dep2p.daemon.monitor")
 
@@ -34,7 +34,7 @@ _QueueKey = tuple[str, str]
 
 class _Reading(NamedTuple):
     at_s: float
-    info: QueueInfo
+    info: "QueueInfo"
 
 
 @dataclass(slots=True)
