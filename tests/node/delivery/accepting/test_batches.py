@@ -235,5 +235,5 @@ async def test_what_an_app_that_was_admitted_sends_goes_out_soon_also_when_it_st
             await _send(a, b, b"%d" % n)
         link = b.delivery().inbound._all()[0]  # pyright: ignore[reportPrivateUsage]
         began = trio.current_time()
-        await until(lambda: len(link._inbox) == later)  # pyright: ignore[reportPrivateUsage]
+        await until(lambda: len(link.inbox.items) == later)
         assert trio.current_time() - began < 0.1
