@@ -5,12 +5,14 @@ import os
 import re
 import socket
 import stat
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from dep2p import Identity, IdentityError, Node, Realm
 from dep2p.base.system.files import sync_directory
+from dep2p.calls.state.folders.store import VersionStore
 from dep2p.cli import tree
 from dep2p.cli.commands.subscribe import write_new
 from dep2p.config.loader import load_config
@@ -51,6 +53,11 @@ async def test_a_node_is_started_backed_up_and_restored(limited, tmp_path):
     assert tree.run(["restore", str(tmp_path / "b.tar"), "--data-dir", str(tmp_path / "new")]) == 0
     async with node_in("new") as node, node.queues.consume("jobs", "workers") as messages:
         assert (await anext(aiter(messages))).body == b"kept"
+
+
+def test_a_follower_of_a_folder_refuses_it_before_it_fetches(limited, tmp_path):
+    with closing(VersionStore(tmp_path / "signs", "signs", 0)) as store, pytest.raises(OSError, match="no symbolic"):
+        list(store.open())
 
 
 def test_no_file_is_overwritten(limited, tmp_path):
@@ -94,4 +101,5 @@ def test_only_modules_with_a_fallback_link_files_or_change_their_mode():
     calls = re.compile(r"os\.(link|symlink)\(|\.(f?chmod|f?chown|hardlink_to|symlink_to|copy2|copymode|copystat)\(")
     files = [path for folder in ("dep2p", "cli") for path in (ROOT / folder).rglob("*.py")]
     using = {path.name for path in files if calls.search(path.read_text()) and "spark_analytics" not in path.parts}
-    assert using == {"files.py", "permissions.py", "replacing.py", "salvage.py", "tree.py", "unfinished.py", "wal.py"}
+    known = {"files.py", "permissions.py", "replacing.py", "salvage.py", "tree.py", "unfinished.py", "wal.py"}
+    assert using == known | {"store.py"}  # a follower of a shared folder refuses such a file system

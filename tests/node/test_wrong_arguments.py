@@ -56,7 +56,12 @@ _OWNERS: Final[dict[str, tuple[type[Any], tuple[str, ...]]]] = {
     "sessions": (Sessions, ()),
     "topic": (Topic, ()),
 }
-_PATHS: Final = (WrongCall("send_file", "path"), WrongCall("receive_files", "directory"))
+_PATHS: Final = (
+    WrongCall("send_file", "path"),
+    WrongCall("receive_files", "directory"),
+    WrongCall("share_folder", "path"),
+    WrongCall("follow_folder", "directory"),
+)
 """Any text names a file or would create a directory, and the documented error for a bad one is ``OSError``."""
 _CALLS: Final = [
     (owner, call)

@@ -40,6 +40,7 @@ from dep2p.protocols.messaging.folder_versions import (
 )
 
 _MARK: Final = "dep2p-folder-v"
+_WITHOUT_LINKS: Final = (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS)
 _RECORD_BYTES_MAX: Final = MANIFEST_BYTES_MAX + ROOT_BYTES_MAX + 1_024
 
 
@@ -114,6 +115,7 @@ class VersionStore:
         elif followed != self._name.encode():
             text = f"it has the folder {followed.decode(errors='replace')!r}: give each folder a directory of its own"
             raise OSError(errno.EEXIST, text, str(self._directory))
+        self._require_links()
         for record in sorted(self._own.glob("*.manifest")):
             self._load(record)
             yield
@@ -121,6 +123,18 @@ class VersionStore:
         if self.current is not None and self.current.version is not None:
             self.since_s = self._link.lstat().st_mtime
             yield from self.current.version.verify()
+
+    def _require_links(self) -> None:
+        """Only a link switches versions in one step. Find that out before a version is fetched."""
+        probe = self._own / "probe"
+        probe.unlink(missing_ok=True)
+        try:
+            probe.symlink_to("name")
+        except OSError as error:
+            if error.errno in _WITHOUT_LINKS:
+                text = "its file system has no symbolic links: follow into a directory on another one"
+                raise OSError(errno.ENOTSUP, text, str(self._directory)) from None
+        probe.unlink(missing_ok=True)
 
     def close(self) -> None:
         """Let go of the directory."""
