@@ -149,6 +149,8 @@ async def _call_all(calls: list[_GivenCall]) -> None:
         }
         for (owner, call), value in calls:
             right = _right(b, "jobs" if owner in ("queues", "remote") else "greet")
+            if call.method == "share_folder":
+                right = {**right, "path": "."}  # the scratch directory
             await call_wrongly(owners[owner], call, value, right)
         assert await b.request(a.peer_id, "greet", b"a", timeout_s=5) == b"hello a"
         assert await a.request(b.peer_id, "greet", b"b", timeout_s=5) == b"hello b"
