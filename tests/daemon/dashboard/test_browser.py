@@ -417,6 +417,8 @@ def test_an_admin_invites_rotates_sets_a_role_and_removes_a_member(scene: Scene,
     click(page, "Set role of dave")
     dialog.get_by_role("combobox").select_option("reader")
     click(dialog, "Set role")
+    expect(dialog).to_contain_text("dave does not answer")
+    click(dialog, "Set role")
     expect(page.get_by_role("table")).to_contain_text("reader")
     holding = {"what": "partition 2 of the queue '<b>orders</b>'", "command": "dep2p queue move orders 2 MEMBER"}
     page.route("**/holdings*", lambda route: route.fulfill(json={"holdings": [holding]}), times=1)
