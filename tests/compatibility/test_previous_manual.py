@@ -50,5 +50,5 @@ def test_the_manual_of_the_previous_release_still_works(old_manual, part):
 
 
 def test_each_broken_program_has_its_upgrade_step():
-    steps = (THIS_TREE / "CHANGELOG.md").read_text().partition("### Before the restart")[2].partition("### Added")[0]
+    steps = (THIS_TREE / "CHANGELOG.md").read_text().partition("### Upgrade steps")[2].partition("### Added")[0]
     assert steps and [test for test, words in BROKEN.items() if words not in steps] == []
