@@ -30,7 +30,9 @@ _IN_DOUBT: Final = math.inf
 class HeldValues:
     """The topics of which one subscription's program may hold a retained value."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_view: bool) -> None:
+        self._commit_s = math.inf if is_view else _COMMIT_S
+        """A view must also lose a value whose write had failed, and that its daemon had yet to take back."""
         self._came_live_s: dict[str, float] | None = {}
         """By topic, when its value came live. None once there were too many topics to track."""
 
@@ -56,7 +58,7 @@ class HeldValues:
         """Note an interruption. Once the reader has caught up, return a removal for each value still in doubt."""
         held = self._came_live_s or {}
         if isinstance(notice, FeedInterrupted):
-            since_s = time.monotonic() - _COMMIT_S
+            since_s = time.monotonic() - self._commit_s
             held.update({topic: _IN_DOUBT for topic, at_s in held.items() if at_s > since_s})
         elif isinstance(notice, CaughtUp) and notice.is_confirmed:
             lost = (topic for topic, at_s in held.items() if at_s == _IN_DOUBT)

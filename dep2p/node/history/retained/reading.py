@@ -30,6 +30,7 @@ from dep2p.node.history.retained.checks import (
     stamp_max,
     wall_ms,
 )
+from dep2p.node.history.retained.unstored import UnstoredValues
 from dep2p.node.pubsub.subscription import Subscription, SubscriptionOwner, arguments_of
 from dep2p.protocols.capture.retained_wire import ReadValues, ValueRow, ValuesDescribed, ValuesPage
 from dep2p.topic_types import CatchUp, CaughtUp, HistoryGap, Lagged, RetainedMessage, TopicMessage
@@ -88,6 +89,8 @@ class RetainedSubscription(Subscription):
         """The run of each keeper, and the last change that was read."""
         self._is_caught_up = False
         self._is_view = start.keeps
+        self._unstored = UnstoredValues(keepers)
+        """Only a view takes a value back. Other subscribers never get a value after a later one."""
         self._is_confirmed: bool | None = None
         """What the last `CaughtUp` has said."""
         self._reading = trio.CancelScope()
@@ -112,6 +115,8 @@ class RetainedSubscription(Subscription):
             if not self._advance(message.topic, version, bool(message.body), wall_ms()):
                 self._outcomes.message_handled(message.id)
                 return
+            if self._is_view:
+                self._unstored.note_live(message.topic, version, len(message.body))
         super().put(message)
 
     def put_all(self, messages: list[TopicMessage], size_bytes: int) -> None:
@@ -157,7 +162,10 @@ class RetainedSubscription(Subscription):
             changed, self._resting = keepers.changed, trio.CancelScope()
             self._withdraw_revoked()
             try:
+                began_s = trio.current_time()
                 await self._read_all(await self._describe_while_reading_own())
+                if self._is_confirmed and self._withdraw_unstored(began_s):
+                    await self._read_all(await self._describe())
                 self._remove_withdrawn()
             except Dep2pError as error:
                 if not failures:
@@ -176,13 +184,25 @@ class RetainedSubscription(Subscription):
     def _withdraw_revoked(self) -> None:
         """Forget the versions that keepers drop, so that the values which they replaced are delivered again."""
         authors, count = self._watch.changed(), 0
-        for topic, (version, has_value, at_ms) in self._versions.items() if authors else ():
+        for topic, (version, _, at_ms) in self._versions.items() if authors else ():
             if version[2] in authors and is_revoked(self._keepers, version[2], topic, at_ms):
-                self._versions[topic], self._cursors = (_NO_VERSION, has_value, 0), {}
-                self._withdrawn.append(topic)
+                self._withdraw(topic)
                 count += 1
         if count:
             self._put_notice(HistoryGap(count, _REVOKED))
+
+    def _withdraw_unstored(self, read_s: float) -> bool:
+        """Forget the live versions whose writes have failed. Return whether there were any."""
+        lost = [topic for topic in self._unstored.take_lost(read_s) if topic in self._versions]
+        for topic in lost:
+            self._withdraw(topic)
+        if lost:
+            _logger.warning("no keeper has stored %d values of %r, so its view takes them back", len(lost), self._topic)
+        return bool(lost)
+
+    def _withdraw(self, topic: str) -> None:
+        self._versions[topic], self._cursors = (_NO_VERSION, self._versions[topic][1], 0), {}
+        self._withdrawn.append(topic)
 
     def _remove_withdrawn(self) -> None:
         """Deliver a removal for each withdrawn value that no keeper has replaced."""
@@ -282,6 +302,7 @@ class RetainedSubscription(Subscription):
         news: list[_Found] = []
         for row, message in parsed(rows):
             version = (stamp_of(message.headers), int.from_bytes(message.seqno), message.author)
+            self._unstored.note_stored(message.topic, version)
             known = latest.get(message.topic) or self._versions.get(message.topic)
             if (known is None or known[0] < version) and self._is_wanted(message.topic):
                 news.append((version, message, row[0], peer))
@@ -300,6 +321,7 @@ class RetainedSubscription(Subscription):
             if not at % (8 * ROWS_PER_STEP):
                 await trio.lowlevel.checkpoint()
             self._awaiting_key.pop(topic, None)
+            self._unstored.note_stored(topic, version)  # its live message may have come since the read
             try:
                 message = opened(keepers, signed, None if peer == keepers.own else peer, now_ms - age_ms)
                 if topic in validators.by_topic:
