@@ -5,7 +5,14 @@ from hypothesis import strategies as st
 
 from dep2p.errors import ProtocolError
 from dep2p.gossipsub.chained_headers import _HOLE, chained_headers, decoded_chained_headers, origin_in
-from dep2p.gossipsub.headers import OwnHeader, decoded_headers, message_headers, published_us_of, stamped_headers
+from dep2p.gossipsub.headers import (
+    OwnHeader,
+    _decode,
+    decoded_headers,
+    message_headers,
+    published_us_of,
+    stamped_headers,
+)
 
 NUMBERS = st.integers(2**32 - 1, 2**63 - 1) | st.just(int.from_bytes(_HOLE))
 DECOYS = st.sampled_from([b"", _HOLE, b"\x10\x1b" + b"1" * 8, b"\x10\x1b"])
@@ -42,3 +49,13 @@ def test_a_stamp_is_added_as_the_general_codec_adds_it(stamp, app, own):
         message_headers(app, own | {OwnHeader.RETAIN: stamp}),
     )
     assert (dict(made), made.own, made.encoded) == (dict(general), general.own, general.encoded)
+
+
+@given(st.integers(1, 2**63 - 1), st.sampled_from([0, 1, 22, 23]), st.sampled_from([{}, {9: 1}, {11: 5}]), st.data())
+def test_stamped_headers_are_decoded_as_the_general_codec_does(stamp, count, own, data):
+    made = stamped_headers(message_headers({f"h{each}": each for each in range(count)}), own, stamp)
+    damaged = bytearray(made.encoded)
+    damaged[data.draw(st.integers(0, len(damaged) - 1))] = data.draw(st.integers(0, 255))
+    assert dict(decoded_headers(made.encoded)) == dict(made) and len(made) == count
+    for encoded in (made.encoded, bytes(damaged), made.encoded[:-1], made.encoded + b"\0"):
+        assert outcome(decoded_headers, encoded) == outcome(_decode, encoded)
