@@ -13,6 +13,7 @@ TESTS = HOWTO.parents[1] / "tests"
 RUN_OTHERWISE = {
     "blocking-programs": "docs/howto/test_django.py",
     "equal-peers": "examples/test_real_notes.py",
+    "many-sites": "docs/howto/test_many_sites.py",
     "mqtt": "docs/howto/test_mqtt.py",
     "spark": "spark/test_connector.py",
 }
