@@ -8,8 +8,8 @@ PAGE = TESTS.parent / "docs/reference/guarantees.md"
 # By file: words from the first cell of a row, and how the name of its test begins.
 ROWS = {
     "kinds/guarantees/test_losses.py": {
-        "[Tell whoever listens now]": "a_plain_publish_misses_a_stopped_program",
-        "[Never lose it]": "a_message_waits_for_an_absent_capture",
+        "[`publish`, `notify`]": "a_plain_publish_misses_a_stopped_program",
+        "[`publish_reliably`]": "a_message_waits_for_an_absent_capture",
         "the subscriber's program is stopped": "a_plain_publish_misses_a_stopped_program",
         "the subscriber runs, but": "a_plain_publish_during_an_outage",
         "the message is [too large]": "a_plain_publish_that_is_too_large",
@@ -40,7 +40,17 @@ ROWS = {
         "Its connection to the daemon breaks": "a_subscriber_whose_connection_broke"
     },
     "simulation/test_slow_readers.py": {"takes no message for ten minutes": "receipts_stop_waiting_for_a_subscriber"},
-    "node/messaging/test_request_limits.py": {"[Ask]": "an_idempotent_request_is_tried_again_and_another_is_not"},
+    "node/messaging/test_request_limits.py": {"[`request`": "an_idempotent_request_is_tried_again_and_another_is_not"},
+    "node/delivery/test_delivery.py": {"[`send(reliable=True)`]": "after_a_crash_of_the_sender_what_it_accepted"},
+    "node/queues/test_hung_consumers.py": {"[`queues.publish`]": "messages_that_a_live_handler_ignores"},
+    "calls/state/test_values.py": {"[`values(name).set`]": "a_view_gets_differences_works_offline"},
+    "calls/state/test_folders.py": {"[`share_folder`]": "a_version_is_whole_costs_its_changes"},
+    "calls/files/test_continuing.py": {"[`send_file`]": "a_transfer_outlasts_a_restart_of_the_receiver"},
+    "node/delivery/programs/test_restart_rules.py": {
+        "12:04": "a_deploy_of_four_minutes_misses_nothing",
+        "12:30": "a_later_return_gets_a_gap_once",
+        "14:00": "a_later_return_gets_a_gap_once",
+    },
     "node/pubsub/test_subscriptions.py": {"reads too slowly": "a_full_buffer_drops_the_oldest"},
     "node/delivery/absent/test_transient_readers.py": {
         "for up to five minutes": "a_reader_that_is_back_within_five_minutes",
