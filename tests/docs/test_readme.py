@@ -51,3 +51,10 @@ async def test_a_folder_is_sent_and_its_batch_returns_the_results(ann, bob):
                 lambda: run("../../README", "send_file", client=bob, worker=worker, os=os, print=printed.append)
             )
     assert printed == [[3]]
+
+
+@with_clients
+async def test_a_value_is_set_and_followed(ann, bob):
+    printed = []
+    await run("../../README", "client.values", client=ann, print=printed.append)
+    assert printed == [120]

@@ -92,8 +92,9 @@ def run_the_commands(ann, bob):
 
 def run_the_programs(installed, ann, bob):
     service, *fragments = re.findall(r"(?s)```python\n(.*?)```", README)
-    worker, sender = (FRAGMENT.format(textwrap.indent(each, " " * 8)) for each in fragments)
+    value, worker, sender = (FRAGMENT.format(textwrap.indent(each, " " * 8)) for each in fragments)
     assert installed.output(installed.python, "-c", service, variables=ann.environment) == "hello Bob\n"
+    assert installed.output(installed.python, "-c", value, ann.peer_id, variables=bob.environment) == "120\n"
     Path("scans").mkdir()
     Path("scans/a.png").write_bytes(b"abc")
     ann.children.append(subprocess.Popen([installed.python, "-c", worker], env=ann.environment))

@@ -17,7 +17,7 @@ class Row:
     outcome: object
     """The outcome, or a function of the wait that returns it."""
     of_clients: object
-    """The outcome on every client, where docs/reference/clients.md states a difference."""
+    """The outcome on every client, where docs/design/in-process.md states a difference."""
     of_blocking: object
     waits: bool
 
