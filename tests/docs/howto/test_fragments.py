@@ -32,7 +32,7 @@ from tests.docs.howto.fragments import (
 from tests.docs.howto.pages import HOWTO
 from tests.docs.programs import daemon_in_a_realm
 
-RUN_ELSEWHERE = {"blocking-programs", "monitoring", "nsq-clients", "ship", "simulate", "spark"}
+RUN_ELSEWHERE = {"blocking-programs", "many-sites", "monitoring", "nsq-clients", "ship", "simulate", "spark"}
 NEEDS_A_SERVER = ("consumers", "pool.acquire")  # asyncpg has its own tests, in tests/sql/
 
 

@@ -49,7 +49,7 @@ ROWS = {
     "node/delivery/programs/test_restart_rules.py": {
         "12:04": "a_deploy_of_four_minutes_misses_nothing",
         "12:30": "a_later_return_gets_a_gap_once",
-        "14:00": "a_later_return_gets_a_gap_once",
+        "14:00": "a_backlog_is_listed_as_failed_after_an_hour",
     },
     "node/pubsub/test_subscriptions.py": {"reads too slowly": "a_full_buffer_drops_the_oldest"},
     "node/delivery/absent/test_transient_readers.py": {
