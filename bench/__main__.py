@@ -11,7 +11,7 @@ from pathlib import Path
 
 import trio
 
-from bench.apps.benchmark import apps
+from bench.apps.benchmark import apps, bodies
 from bench.apps.folders import folders
 from bench.apps.last_values import last_values
 from bench.apps.shared_folder import shared_folder
@@ -58,6 +58,7 @@ from dep2p.base.concurrency.exception_groups import leaves
 
 BENCHES: Mapping[str, tuple[Callable[[Run], Awaitable[list[Result]]], str]] = {
     "apps": (apps, "requests, publishes and a queue from asyncio and blocking programs, against nats-py"),
+    "bodies": (bodies, "the same requests and publishes with bodies of 10 kB, and with typed ones"),
     "log": (log, "acknowledged publishes into a capture, against JetStream and mosquitto; a large backlog"),
     "hub": (hub, "lone readings of 100 leaves, against JetStream; a history of 30 million, against one of 3 million"),
     "subjects": (subjects, "one pattern over 10, 1,000 and 100,000 topics, against nats-py"),

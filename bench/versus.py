@@ -1,4 +1,4 @@
-"""`python -m bench.versus BASE PART…`: acknowledged messages in this tree and in another commit, in alternating runs.
+"""`python -m bench.versus BASE PART…`: messages in this tree and in another commit, in alternating runs.
 
 Both trees run this tree's benchmarks, each with its own daemons and clients. A run is the part's quick form,
 without the other products. Each part's table is printed as soon as it is complete.
@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 import msgspec
 import trio
 
+from bench.apps.benchmark import bodies, calls
 from bench.harness.compare import QUICK, TINY, Run
 from bench.harness.environment import describe
 from bench.harness.processes import WorkerError
@@ -63,6 +64,8 @@ _PARTS: Final = {
     "mqtt": _Part(partial(mqtt_rates, name="sites", brokers=2, levels=[1]), runs=4),
     "backlog": _Part(backlog, runs=1),
     "hub": _Part(_hub, runs=2),
+    "calls": _Part(calls, runs=2),
+    "bodies": _Part(bodies, runs=2),
 }
 _EFFORTS: Final = {"quick": QUICK, "tiny": TINY}
 

@@ -4,10 +4,10 @@ One-way work ends when the far program has handled all of it. The queue has one 
 JetStream has one server. Ours waits for the disk; JetStream, with its default settings, does not.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from bench.apps.batches import batches
 from bench.apps.readings import readings
@@ -19,13 +19,34 @@ from bench.messaging.daemon import directory_in, ready_daemon
 from dep2p import Realm
 
 _WORKER: Final = "bench.apps.worker"
+
+
+class _Work(NamedTuple):
+    """One of the `Calls`, and the number of tasks that make it."""
+
+    call: str
+    tasks: int
+    size_bytes: int = 100
+
+
 _WORKS: Final = {
-    "request/1": ("request", 1),
-    "request/64": ("request", 64),
-    "publish": ("publish", 1),
-    "queue": ("put", 64),
+    "request/1": _Work("request", 1),
+    "request/64": _Work("request", 64),
+    "suspending/1": _Work("request_suspending", 1),
+    "suspending/64": _Work("request_suspending", 64),
+    "any/1": _Work("request_any", 1),
+    "any/64": _Work("request_any", 64),
+    "publish": _Work("publish", 1),
+    "queue": _Work("put", 64),
 }
-"""The call of each work, and the tasks that make it."""
+_BODY_WORKS: Final = {
+    "10kB/request/1": _Work("request_suspending", 1, 10_000),
+    "10kB/request/64": _Work("request_suspending", 64, 10_000),
+    "10kB/publish": _Work("publish", 1, 10_000),
+    "typed/request/1": _Work("request_typed", 1),
+    "typed/request/64": _Work("request_typed", 64),
+    "typed/publish": _Work("publish_typed", 1),
+}
 _TARGETS: Final = {
     "daemon": {"request/1": 0.4, "request/64": 0.5, "publish": 0.6, "queue": 0.5},
     "embedded": {"request/1": 1.0, "request/64": 1.0, "publish": 0.6, "queue": 0.8},
@@ -37,27 +58,40 @@ _OWN_PEERS: Final = {"sync": "daemon"}
 
 async def apps(run: Run) -> list[Result]:
     """Measure each work in each way. Raises WorkerError."""
+    return await calls(run) + await batches(run) + await readings(run)
+
+
+async def calls(run: Run) -> list[Result]:
+    """Measure requests, publishes and a queue with bodies of 100 bytes. Raises WorkerError."""
+    return await _in_each_way(run, "apps", _WORKS)
+
+
+async def bodies(run: Run) -> list[Result]:
+    """Do the requests and publishes of `apps` with large bodies, and with typed ones. Raises WorkerError."""
+    return await _in_each_way(run, "bodies", _BODY_WORKS)
+
+
+async def _in_each_way(run: Run, title: str, works: Mapping[str, _Work]) -> list[Result]:
     results: list[Result] = []
     async with AsyncExitStack() as stack, run.crew() as crew:
-        nats = await on_nats(crew, stack)
-        ways = {way: await start(crew, stack) for way, start in _WAYS.items()}
-        for work in _WORKS:
-            measures = [partial(_measure, pair, work, run.effort.seconds) for pair in (nats, *ways.values())]
-            theirs, *ours = await alternate(run, measures)
-            by_way = dict(zip(ways, ours, strict=True))
+        pairs = {"nats-py": await on_nats(crew, stack)} if run.has_peers else {}
+        pairs |= {way: await start(crew, stack) for way, start in _WAYS.items()}
+        for name, work in works.items():
+            measures = [partial(_measure, pair, work, run.effort.seconds) for pair in pairs.values()]
+            by_way = dict(zip(pairs, await alternate(run, measures), strict=True))
+            theirs = by_way.pop("nats-py", [])
             for way, samples in by_way.items():
                 peer, other = ("asyncio client", by_way[_OWN_PEERS[way]]) if way in _OWN_PEERS else ("nats-py", theirs)
                 results.append(
-                    Result(f"apps/{way}/{work}", "1/s", peer, samples, other, target=_TARGETS[way].get(work))
+                    Result(f"{title}/{way}/{name}", "1/s", peer, samples, other, target=_TARGETS[way].get(name))
                 )
-    return sorted(results, key=lambda result: result.name.split("/")[1]) + await batches(run) + await readings(run)
+    return sorted(results, key=lambda result: result.name.split("/")[1])
 
 
-async def _measure(pair: Pair, work: str, seconds: float) -> Sample:
-    call, tasks = _WORKS[work]
+async def _measure(pair: Pair, work: _Work, seconds: float) -> Sample:
     before_s = pair.cpu_s()
-    done = await pair.client.call("repeat", call=call, tasks=tasks, seconds=seconds)
-    if call != "request":
+    done = await pair.client.call("repeat", seconds=seconds, **work._asdict())
+    if not work.call.startswith("request"):
         done |= await pair.server.call("reach", count=int(done["count"]))
     cpu_us = (pair.cpu_s() - before_s) / done["count"] * 1e6
     return Sample(done["count"] / (done["ended_s"] - done["began_s"]), cpu_us=cpu_us)

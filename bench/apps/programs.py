@@ -9,6 +9,8 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
+import msgspec
+
 if TYPE_CHECKING:
     from nats.aio.client import Client as NatsClient
     from nats.aio.msg import Msg
@@ -20,12 +22,30 @@ IN_FLIGHT: Final = 256
 """Messages that the queue's worker may hold."""
 
 
+@dataclass
+class Order:
+    """A typed body, of about 100 bytes as JSON."""
+
+    id: int
+    customer: str
+    items: list[str]
+    total: float
+
+
+_ENCODE: Final = msgspec.json.Encoder().encode
+_DECODE_ORDER: Final = msgspec.json.Decoder(Order).decode
+
+
 @dataclass(frozen=True, slots=True)
 class Calls:
     """The calls of one program."""
 
     request: Callable[[bytes], Awaitable[object]]
+    request_suspending: Callable[[bytes], Awaitable[object]]
+    request_any: Callable[[bytes], Awaitable[object]]
+    request_typed: Callable[[Order], Awaitable[object]]
     publish: Callable[[bytes], Awaitable[object]]
+    publish_typed: Callable[[Order], Awaitable[object]]
     put: Callable[[bytes], Awaitable[object]]
     flush: Callable[[], Awaitable[object]]
     publish_on: Callable[[str, bytes], Awaitable[object]]
@@ -36,7 +56,11 @@ class BlockingCalls:
     """The calls of a program that has threads in place of tasks."""
 
     request: Callable[[bytes], object]
+    request_suspending: Callable[[bytes], object]
+    request_any: Callable[[bytes], object]
+    request_typed: Callable[[Order], object]
     publish: Callable[[bytes], object]
+    publish_typed: Callable[[Order], object]
     put: Callable[[bytes], object]
     flush: Callable[[], object]
 
@@ -61,7 +85,13 @@ class Program(Protocol):
 
 
 async def look_up(body: bytes) -> bytes:
-    """The work that each handler awaits."""
+    """The work that a handler awaits. It never suspends."""
+    return body
+
+
+async def fetch[T](body: T) -> T:
+    """Work that suspends its handler for one step of the event loop, as the fastest database would."""
+    await asyncio.sleep(0)
     return body
 
 
@@ -87,9 +117,23 @@ class OnDaemon:
         async def echo(request: "Request") -> bytes:  # pyright: ignore[reportUnusedFunction]
             return await look_up(request.body)
 
+        @client.on_request("fetch")
+        async def suspend(request: "Request") -> bytes:  # pyright: ignore[reportUnusedFunction]
+            return await fetch(request.body)
+
+        @client.on_request("service", group="workers")
+        async def service(request: "Request") -> bytes:  # pyright: ignore[reportUnusedFunction]
+            return await fetch(request.body)
+
+        @client.on_request("order")
+        async def order(body: Order) -> Order:  # pyright: ignore[reportUnusedFunction]
+            return await fetch(body)
+
         await self._served(client).create("jobs")
         await client.handlers_ready()
         await self.hear("events")
+        orders = await self._stack.enter_async_context(client.subscribe("orders", on_full="pause"))
+        self._start(self._count(orders.decoded(Order)))
         self._start(self._work(client))
         return (await client.listen_addrs())[0]
 
@@ -122,7 +166,11 @@ class OnDaemon:
         queues = await self._queues(client, peer, broker)
         return Calls(
             lambda body: client.request(peer, "echo", body, timeout_s=TIMEOUT_S),
+            lambda body: client.request(peer, "fetch", body, timeout_s=TIMEOUT_S),
+            lambda body: client.request_any("service", body, timeout_s=TIMEOUT_S),
+            lambda body: client.request(peer, "order", body, response_type=Order, timeout_s=TIMEOUT_S),
             lambda body: client.publish_buffered("events", body),
+            lambda body: client.publish_buffered("orders", body),
             lambda body: queues.publish("jobs", body, timeout_s=TIMEOUT_S),
             client.flush,
             client.publish_buffered,
@@ -134,9 +182,9 @@ class OnDaemon:
     async def _meet(self, client: "Client", server: str) -> str:
         """Connect to the server's node, and wait until its subscription is known; return its id."""
         peer = (await client.connect(server)).peer
-        topic = await client.join("events")
-        while peer not in await topic.mesh():  # noqa: ASYNC110  # the mesh has no event
-            await asyncio.sleep(0.05)
+        for topic in [await client.join(name) for name in ("events", "orders")]:
+            while peer not in await topic.mesh():  # noqa: ASYNC110  # the mesh has no event
+                await asyncio.sleep(0.05)
         return peer
 
 
@@ -165,7 +213,11 @@ class BlockingCaller(OnDaemon):
         client, queues = Client(data_dir=place), Client(data_dir=broker).queues
         return BlockingCalls(
             lambda body: client.request(peer, "echo", body, timeout_s=TIMEOUT_S),
+            lambda body: client.request(peer, "fetch", body, timeout_s=TIMEOUT_S),
+            lambda body: client.request_any("service", body, timeout_s=TIMEOUT_S),
+            lambda body: client.request(peer, "order", body, response_type=Order, timeout_s=TIMEOUT_S),
             lambda body: client.publish_buffered("events", body),
+            lambda body: client.publish_buffered("orders", body),
             lambda body: queues.publish("jobs", body, timeout_s=TIMEOUT_S),
             client.flush,
         )
@@ -187,7 +239,21 @@ class OnNats:
         async def echo(message: "Msg") -> None:
             await message.respond(await look_up(message.data))
 
+        async def suspend(message: "Msg") -> None:
+            await message.respond(await fetch(message.data))
+
+        async def order(message: "Msg") -> None:
+            await message.respond(_ENCODE(await fetch(_DECODE_ORDER(message.data))))
+
+        async def count_order(message: "Msg") -> None:
+            _DECODE_ORDER(message.data)
+            self.arrived += 1
+
         await connection.subscribe("echo", cb=echo)
+        await connection.subscribe("fetch", cb=suspend)
+        await connection.subscribe("service", queue="workers", cb=suspend)
+        await connection.subscribe("order", cb=order)
+        await connection.subscribe("orders", cb=count_order, pending_msgs_limit=10**7, pending_bytes_limit=2**31)
         await self.hear("events")
         stream = connection.jetstream()
         await stream.add_stream(name="jobs", subjects=["jobs"], retention="workqueue")
@@ -207,9 +273,17 @@ class OnNats:
 
         connection = await nats.connect(place)
         stream = connection.jetstream()
+
+        async def request_typed(body: Order) -> Order:
+            return _DECODE_ORDER((await connection.request("order", _ENCODE(body), timeout=TIMEOUT_S)).data)
+
         return Calls(
             lambda body: connection.request("echo", body, timeout=TIMEOUT_S),
+            lambda body: connection.request("fetch", body, timeout=TIMEOUT_S),
+            lambda body: connection.request("service", body, timeout=TIMEOUT_S),
+            request_typed,
             lambda body: connection.publish("events", body),
+            lambda body: connection.publish("orders", _ENCODE(body)),
             lambda body: stream.publish("jobs", body, timeout=TIMEOUT_S),
             connection.flush,
             connection.publish,

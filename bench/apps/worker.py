@@ -12,9 +12,10 @@ from typing import Final
 
 import anyio.to_thread
 
-from bench.apps.programs import PROGRAMS, BlockingCalls, Calls, Program
+from bench.apps.programs import PROGRAMS, BlockingCalls, Calls, Order, Program
 
 _BODY_BYTES: Final = 100
+_ORDER: Final = Order(48_213, "Northwind Traders", ["kettle", "toaster", "teapot"], 129.5)
 
 
 class AppCommands:
@@ -36,10 +37,10 @@ class AppCommands:
         """Prepare the calls."""
         self._calls = await self._program.connect(place, server, broker)
 
-    async def repeat(self, call: str, tasks: int, seconds: float) -> dict[str, float]:
+    async def repeat(self, call: str, tasks: int, seconds: float, size_bytes: int = _BODY_BYTES) -> dict[str, float]:
         """Make one of the `Calls` again and again, in so many tasks or threads."""
         assert self._calls is not None
-        make, body = getattr(self._calls, call), os.urandom(_BODY_BYTES)
+        make, body = getattr(self._calls, call), _ORDER if call.endswith("_typed") else os.urandom(size_bytes)
         count, began_s = 0, time.monotonic()
 
         async def one_after_another() -> None:
@@ -61,7 +62,7 @@ class AppCommands:
             self._calls.flush()
         else:
             await asyncio.gather(*[one_after_another() for _ in range(tasks)])
-            if call == "publish":
+            if call.startswith("publish"):
                 await self._calls.flush()
         return {"count": count, "began_s": began_s, "ended_s": time.monotonic()}
 

@@ -29,10 +29,16 @@ NAMES = {
     "apps": {
         f"apps/{way}/{work}"
         for way in ("daemon", "embedded", "sync")
-        for work in ("request/1", "request/64", "publish", "queue")
+        for work in (*(f"{call}/{n}" for call in ("request", "suspending", "any") for n in (1, 64)), "publish", "queue")
     }
     | {"apps/daemon/batch"}
     | {f"apps/readings/{work}" for work in ("burst", "typed", "gateway", "awaited", "devices", "readers", "nodes")},
+    "bodies": {
+        f"bodies/{way}/{body}/{work}"
+        for way in ("daemon", "embedded", "sync")
+        for body in ("10kB", "typed")
+        for work in ("request/1", "request/64", "publish")
+    },
     "log": {f"log/{work}/{tasks}" for work in ("captured", "accepted") for tasks in (1, 64)}
     | {f"log/captured/{tasks}/synced" for tasks in (1, 64)}
     | {"log/subscriber/64", "log/subscriber/ten"}
