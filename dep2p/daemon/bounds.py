@@ -41,8 +41,12 @@ class ControlBounds:
     """Those of one IPv4 address, or of one IPv6 network of 64 bits. Further ones wait for a place."""
     wrong_token_delay_s: float = 1.0
     """Seconds until a wrong token is answered: with connections_unproven_max, the rate of guesses."""
-    link_calls_max: int = 1_536
-    """Calls of one control link whose answer has not begun. Its client queues further ones."""
+    link_calls_max: int = 1_488
+    """Calls of one control link whose answer has not begun. Its client queues further ones.
+
+    One destination can get 1,023 of these places, so a burst of requests stays within the default of the peer's
+    ``handlers_per_peer_max``.
+    """
     link_calls_bytes_max: int = 25_165_824
     """Bytes of those calls together, or of two of the largest if that is more."""
     json_bytes_max: int = 1_572_864
