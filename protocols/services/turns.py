@@ -1,6 +1,6 @@
 """Turns of the programs of one node that share the requests of a service, or the messages of a group. Pure."""
 
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterator
 
 
 class ProgramTurns[Program: Hashable]:
@@ -13,6 +13,9 @@ class ProgramTurns[Program: Hashable]:
 
     def __len__(self) -> int:
         return len(self._places)
+
+    def __iter__(self) -> Iterator[Program]:
+        return iter(self._places)
 
     @property
     def places(self) -> int:

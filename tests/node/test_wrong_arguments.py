@@ -47,7 +47,7 @@ _OWNERS: Final[dict[str, tuple[type[Any], tuple[str, ...]]]] = {
     "node": (Node, ()),
     "messaging": (
         Messaging,
-        ("on_request", "on_notify", "on_stream", "request_once", "begin_request", "report_waiting"),
+        ("on_request", "on_notify", "on_stream", "request_once", "begin_request", "can_begin", "report_waiting"),
     ),
     "queues": (NodeQueues, (*_INNER, *_TAKES_OBJECTS)),
     "remote": (RemoteQueues, (*_INNER, *_TAKES_OBJECTS)),

@@ -257,14 +257,19 @@ class Caller:
     def begin_request(self, peer: PeerId, call: MessageCall, on_answer: OnAnswer) -> Withdraw | None:
         """See `Messaging.begin_request`."""
         link = self._pool.ready(peer)
-        if link is None or link.out.is_full or link.requester.is_full:
-            return None
-        if call.idempotent or len(call.body) > self._plain_bytes_max:
+        if link is None or link.out.is_full or link.requester.is_full or call.idempotent:
             return None
         timeout_s = self._limits.request_timeout_s if call.timeout_s is None else call.timeout_s
-        head = self._encoder.encode(call.name, _timeout_ms(timeout_s), False, call.headers)
+        head = self._encoder.encode(call.name, _timeout_ms(timeout_s), False, call.headers, call.movable)
+        flags, body = compressed_body(link.compression, call.body)
+        req_id = link.send(on_answer, head, flags | HEADERS, body, link.time() + timeout_s)
         self._counters["requests_sent"] += 1
-        return partial(link.give_up, link.send(on_answer, head, HEADERS, call.body, link.time() + timeout_s))
+        return partial(link.give_up, req_id)
+
+    def can_begin(self, peer: PeerId) -> bool:
+        """See `Messaging.can_begin`."""
+        link = self._pool.ready(peer)
+        return link is not None and not link.out.is_full and not link.requester.is_full
 
     async def request(self, peer: PeerId, call: MessageCall) -> bytes:
         """See `Messaging.request`."""

@@ -3,9 +3,10 @@
 import logging
 import math
 from collections import Counter
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 from zlib import crc32
 
@@ -31,7 +32,7 @@ from dep2p.errors import (
 from dep2p.errors.outside_text import one_line
 from dep2p.node.messaging.any_call import SURELY_NOT_RUN, TRIES_MAX, AnyCall, failure_of
 from dep2p.node.messaging.broadcast import to_each
-from dep2p.node.messaging.context import MessageCall
+from dep2p.node.messaging.context import MessageCall, Withdraw
 from dep2p.node.messaging.message_stream import MessageStream
 from dep2p.node.messaging.request_moves import RequestMoves, SentRequest
 from dep2p.node.messaging.service import Messaging
@@ -75,6 +76,10 @@ class AnyAnswer(Struct, frozen=True):
 
     peer: PeerId
     data: bytes
+
+
+type FirstOutcome = AnyAnswer | Exception | Callable[[], Awaitable[AnyAnswer]]
+"""The end of a request's first try: the answer, the final error, or the further tries, which need a task."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,11 +209,51 @@ class MemberServices:
             raise ValueError(f"timeout_s is {timeout_s}: it cannot be negative")
         call = _call_of(name, body, timeout_s, options)
         self._counts["requests"] += 1
-        request = _AnyRequest(self, call)
+        request = _AnyRequest(self, call, trio.current_time())
         if self._membership.topology.is_leaf:
             with trio.move_on_after(timeout_s):
                 await self._membership.look_up(MemberQuery("service", name))
         return await request.run()
+
+    def begin_request(self, call: AnyCall, on_outcome: Callable[[FirstOutcome], None]) -> Withdraw | None:
+        """For the daemon: make the first try of `request_any` without a task, for a ``call`` that is already checked.
+
+        Returns None, with nothing sent, for a request that must wait, or may be traced or run twice.
+        """
+        if call.idempotent or self._membership.topology.is_leaf:
+            return None
+        # All must be ready, or a second choice after a miss would favour those that are.
+        if not (candidates := self.candidates(call)) or not all(map(self._messaging.can_begin, candidates)):
+            return None
+        attempt = self._new_try(call, self.choose(call, candidates))
+
+        def on_answer(answer: bytes | Exception) -> None:
+            outcome: FirstOutcome
+            if isinstance(answer, bytes):
+                outcome = attempt.answered(answer)
+            else:
+                try:
+                    request = _AnyRequest(self, call, attempt.sent.sent_s)
+                    outcome = partial(request.resume, candidates, attempt.failed(answer), attempt.sent.sent_s)
+                except Exception as error:
+                    outcome = error
+            on_outcome(outcome)
+
+        withdraw = None
+        try:
+            withdraw = self._messaging.begin_request(attempt.sent.peer, attempt.message(call.timeout_s), on_answer)
+        finally:
+            if withdraw is None:
+                attempt.give_up()
+        if withdraw is None:
+            return None
+        self._counts["requests"] += 1
+
+        def give_up() -> None:
+            attempt.give_up()
+            withdraw()
+
+        return give_up
 
     @asynccontextmanager
     async def stream_any(self, name: str, body: bytes, options: AnyStreamOptions) -> AsyncGenerator[MessageStream]:
@@ -288,47 +333,20 @@ class MemberServices:
         """Choose the member for a try."""
         return self._choice.choose(call.name, candidates, trio.current_time(), self._spare(call))
 
-    async def try_one(self, call: AnyCall, peer: PeerId, timeout_s: float) -> "AnyAnswer | _FailedTry | _MovedTry":
+    async def try_one(self, call: AnyCall, peer: PeerId, timeout_s: float) -> "_TryResult":
         """Ask a member. Raises what is an answer: HandlerError, and errors of the request itself."""
-        choice, name, moves = self._choice, call.name, self._moves_of(call)
-        choice.began(name, peer)
-        began = trio.current_time()
-        sent = SentRequest(peer, began)
-        moves.may_wait[sent] = None
+        attempt = self._new_try(call, peer)
         try:
-            once = MessageCall(
-                name,
-                call.body,
-                max(0.0, timeout_s),
-                call.idempotent,
-                call.headers,
-                is_one_try=True,
-                movable=moves.movable,
-            )
-            data = await self._messaging.request_once(peer, once)
-        except HandlerError:
-            choice.answered(name, peer, trio.current_time() - began, trio.current_time(), is_error=True)
-            raise
+            data = await self._messaging.request_once(peer, attempt.message(timeout_s))
         except Dep2pError as error:
-            if isinstance(error, OverloadedError) and (target := moves.target_for(peer)) is not None:
-                choice.given_up(name, peer)  # a busy member may be the next free one, so it is not avoided
-                self._counts["requests_moved"] += 1
-                return _MovedTry(target)
-            failure = failure_of(error)
-            if failure is None:
-                choice.given_up(name, peer)
-                raise
-            avoid_s = error.retry_after_ms / 1000 if isinstance(error, RateLimitedError) else 0.0
-            choice.failed(name, peer, failure, trio.current_time(), avoid_s=avoid_s)
-            self._counts[f"tries_failed_{failure}"] += 1
-            return _FailedTry(peer, failure, error, sent in moves.may_wait and bool(moves.waiting.get(peer)))
+            return attempt.failed(error)
         except BaseException:
-            choice.given_up(name, peer)
+            attempt.give_up()
             raise
-        finally:
-            moves.may_wait.pop(sent, None)
-        choice.answered(name, peer, trio.current_time() - began, trio.current_time())
-        return AnyAnswer(peer, data)
+        return attempt.answered(data)
+
+    def _new_try(self, call: AnyCall, peer: PeerId) -> "_Try":
+        return _Try(call, peer, self._choice, self._moves_of(call), self._counts)
 
     def offer_pause_s(self, pauses: int) -> float | None:
         """Seconds until a request looks for its service again; None: this node stops, and waits for none."""
@@ -409,13 +427,66 @@ class _MovedTry(Struct, frozen=True):
     target: PeerId
 
 
+type _TryResult = AnyAnswer | _FailedTry | _MovedTry
+
+
+class _Try:
+    """The bookkeeping of one try at one member. Exactly one of `answered`, `failed` and `give_up` ends it."""
+
+    __slots__ = ("_call", "_choice", "_counts", "_moves", "sent")
+
+    def __init__(
+        self, call: AnyCall, peer: PeerId, choice: MemberChoice, moves: RequestMoves, counts: Counter[str]
+    ) -> None:
+        self._call, self._choice, self._moves, self._counts = call, choice, moves, counts
+        self.sent = SentRequest(peer, trio.current_time())
+        choice.began(call.name, peer)
+        moves.may_wait[self.sent] = None
+
+    def message(self, timeout_s: float) -> MessageCall:
+        call, movable = self._call, self._moves.movable
+        return MessageCall(
+            call.name, call.body, max(0.0, timeout_s), call.idempotent, call.headers, is_one_try=True, movable=movable
+        )
+
+    def answered(self, data: bytes, *, is_error: bool = False) -> AnyAnswer:
+        sent, now = self.sent, trio.current_time()
+        self._moves.may_wait.pop(sent, None)
+        self._choice.answered(self._call.name, sent.peer, now - sent.sent_s, now, is_error=is_error)
+        return AnyAnswer(sent.peer, data)
+
+    def failed(self, error: Exception) -> _FailedTry | _MovedTry:
+        """Raises ``error`` if it is an answer."""
+        moves, peer = self._moves, self.sent.peer
+        if isinstance(error, HandlerError):
+            self.answered(b"", is_error=True)
+            raise error
+        if isinstance(error, OverloadedError) and (target := moves.target_for(peer)) is not None:
+            self.give_up()  # a busy member may be the next free one, so it is not avoided
+            self._counts["requests_moved"] += 1
+            return _MovedTry(target)
+        if not isinstance(error, Dep2pError) or (failure := failure_of(error)) is None:
+            self.give_up()
+            raise error
+        was_in_line = self.sent in moves.may_wait and bool(moves.waiting.get(peer))
+        moves.may_wait.pop(self.sent, None)
+        avoid_s = error.retry_after_ms / 1000 if isinstance(error, RateLimitedError) else 0.0
+        self._choice.failed(self._call.name, peer, failure, trio.current_time(), avoid_s=avoid_s)
+        self._counts[f"tries_failed_{failure}"] += 1
+        return _FailedTry(peer, failure, error, was_in_line)
+
+    def give_up(self) -> None:
+        self._moves.may_wait.pop(self.sent, None)
+        self._choice.given_up(self._call.name, self.sent.peer)
+
+
 class _AnyRequest:
     """One request, which tries each member at most once per round until one answers."""
 
-    def __init__(self, services: MemberServices, call: AnyCall) -> None:
+    def __init__(self, services: MemberServices, call: AnyCall, began: float) -> None:
         self._services = services
         self._call = call
-        self._deadline = trio.current_time() + call.timeout_s
+        self._deadline = began + call.timeout_s
         self._failed: list[_FailedTry] = []
         self._in_round: dict[PeerId, None] = {}
         self._rounds = 0
@@ -438,33 +509,39 @@ class _AnyRequest:
             if not left or len(self._in_round) >= TRIES_MAX:
                 await self._wait_for_round()
                 continue
-            result, began = await self._try(left)
-            if isinstance(result, AnyAnswer):
-                return result
-            if result.failure == "absent":  # an answer, so its time is a round trip
-                self._last_round_at = self._deadline - max(_TRY_MIN_S, 2 * (trio.current_time() - began))
-            self._failed.append(result)
-            self._in_round[result.peer] = None
-            if not call.idempotent and result.failure not in SURELY_NOT_RUN:
-                raise self._error()
-            if trio.current_time() >= self._deadline:
-                raise self._error()
-            _logger.debug("request %r to any member is tried again: %s", call.name, one_line(str(result.error)))
+            peer, timeout_s, began = services.choose(call, left), self._try_timeout_s(len(left)), trio.current_time()
+            result = await services.try_one(call, peer, min(timeout_s, self._deadline - began))
+            if (answer := await self._conclude(left, result, began, timeout_s)) is not None:
+                return answer
 
-    async def _try(self, left: list[PeerId]) -> tuple[AnyAnswer | _FailedTry, float]:
-        """Make one try, which may move between members until it runs. Also return when it went to the last one."""
+    async def resume(self, left: list[PeerId], first: _TryResult, began: float) -> AnyAnswer:
+        """Do `run` for a request whose first try has ended."""
+        return await self._conclude(left, first, began, self._call.timeout_s) or await self.run()
+
+    async def _conclude(
+        self, left: list[PeerId], result: _TryResult, began: float, timeout_s: float
+    ) -> AnyAnswer | None:
+        """Follow a try that moves between members until it runs. Returns None if another try may follow."""
         services, call = self._services, self._call
-        peer, timeout_s = services.choose(call, left), self._try_timeout_s(len(left))
-        while True:
+        while isinstance(result, _MovedTry):
+            target = result.target
+            may_have_run = any(each.peer == target and each.failure not in SURELY_NOT_RUN for each in self._failed)
+            peer = services.choose(call, left) if may_have_run and target not in left else target
             began = trio.current_time()
             # A move does not shorten the time for the work, as far as the deadline allows.
             result = await services.try_one(call, peer, min(timeout_s, self._deadline - began))
-            if not isinstance(result, _MovedTry):
-                return result, began
-            may_have_run = any(
-                each.peer == result.target and each.failure not in SURELY_NOT_RUN for each in self._failed
-            )
-            peer = services.choose(call, left) if may_have_run and result.target not in left else result.target
+        if isinstance(result, AnyAnswer):
+            return result
+        if result.failure == "absent":  # an answer, so its time is a round trip
+            self._last_round_at = self._deadline - max(_TRY_MIN_S, 2 * (trio.current_time() - began))
+        self._failed.append(result)
+        self._in_round[result.peer] = None
+        if not call.idempotent and result.failure not in SURELY_NOT_RUN:
+            raise self._error()
+        if trio.current_time() >= self._deadline:
+            raise self._error()
+        _logger.debug("request %r to any member is tried again: %s", call.name, one_line(str(result.error)))
+        return None
 
     def _try_timeout_s(self, left: int) -> float:
         """Return half of the remaining time if another member could still be tried."""

@@ -10,7 +10,9 @@ from msgspec import Struct
 from dep2p.base.arguments import WrongTypeError, check_text
 from dep2p.base.concurrency.coroutines import final_result, is_unstarted
 from dep2p.base.seams.time import time
-from dep2p.node.messaging.handlers import HandlerGoneError, Registry, RequestHandler
+from dep2p.errors import HandlerError
+from dep2p.node.messaging.context import OnAnswer, Withdraw
+from dep2p.node.messaging.handlers import ForwardingHandler, HandlerGoneError, Registry, RequestHandler
 from dep2p.node.messaging.message_stream import MessageStream
 from dep2p.node.messaging.stream_handlers import StreamEntry, StreamHandler, StreamProgram
 from dep2p.protocols.messaging.incoming import Request
@@ -77,27 +79,35 @@ class _ServiceGroup:
 
     async def answer(self, request: Request) -> bytes:
         """Pass a request to the next handler in turn; if that one is gone and a retry is safe, try another."""
-        while (handler := self.turns.take()) is not None:
-            began = trio.current_time()
-            self.times.requests += 1
+        while True:
+            handler, began = self.begin_turn(), trio.current_time()
             try:
                 answer = await handler.fn(request)
                 if is_unstarted(answer):
                     answer = await final_result(answer)
-            except HandlerGoneError as error:
-                self.times.errors += 1
-                self.turns.remove(handler)
-                if (error.has_begun and not request.idempotent) or not len(self.turns):
+            except Exception as error:
+                if not self.note_failure(handler, request, error):
                     raise
-            except Exception:
-                self.times.errors += 1
-                raise
             else:
                 self.times.answered(trio.current_time() - began)
                 return answer
             finally:
                 self.turns.done(handler)
-        raise HandlerGoneError("the service has no handler any more", has_begun=False)
+
+    def begin_turn(self) -> ServiceHandler:
+        """Return the handler for a request, which ``turns.done`` ends. Raises HandlerGoneError."""
+        if (handler := self.turns.take()) is None:
+            raise HandlerGoneError("the service has no handler any more", has_begun=False)
+        self.times.requests += 1
+        return handler
+
+    def note_failure(self, handler: ServiceHandler, request: Request, error: Exception) -> bool:
+        """Count a handler's failure, and return whether another one should get the request."""
+        self.times.errors += 1
+        if not isinstance(error, HandlerGoneError):
+            return False
+        self.turns.remove(handler)
+        return (request.idempotent or not error.has_begun) and len(self.turns) > 0
 
     async def serve(self, handler: StreamHandler, stream: MessageStream) -> None:
         """Run a handler of streams, and count the stream as a request."""
@@ -128,6 +138,66 @@ class _ServiceGroup:
             mean_ms=times.mean_ms,
             p99_ms=times.p99_ms,
         )
+
+
+class _ToPrograms(ForwardingHandler):
+    """The handler of a group whose handlers all pass their requests on to programs."""
+
+    def __init__(self, group: _ServiceGroup) -> None:
+        self._group = group
+
+    async def __call__(self, request: Request) -> bytes:
+        return await self._group.answer(request)
+
+    def forward(self, request: Request, on_answer: OnAnswer, is_alone: bool) -> Withdraw:
+        forwarded = _Forwarded(self._group, request, on_answer)
+        forwarded.pass_on(is_alone)
+        return forwarded.withdraw
+
+
+class _Forwarded:
+    """Does `_ServiceGroup.answer` for one request, without a task."""
+
+    __slots__ = ("_began", "_group", "_handler", "_on_answer", "_request", "_withdraw")
+    _handler: ServiceHandler
+    _withdraw: Withdraw
+
+    def __init__(self, group: _ServiceGroup, request: Request, on_answer: OnAnswer) -> None:
+        self._group, self._request, self._on_answer = group, request, on_answer
+        self._began = 0.0
+
+    def pass_on(self, is_alone: bool) -> None:
+        """Give the request to the next handler that takes it. Raises HandlerError."""
+        group = self._group
+        while True:
+            handler = self._handler = group.begin_turn()
+            self._began = trio.current_time()
+            try:
+                if not isinstance(handler.fn, ForwardingHandler):  # it has joined since the request arrived
+                    raise HandlerError("the handlers of the service have changed")
+                self._withdraw = handler.fn.forward(self._request, self._take_answer, is_alone)
+            except Exception as error:
+                group.turns.done(handler)
+                if not group.note_failure(handler, self._request, error):
+                    raise
+            else:
+                return
+
+    def _take_answer(self, answer: bytes | Exception) -> None:
+        group = self._group
+        group.turns.done(self._handler)
+        if isinstance(answer, bytes):
+            group.times.answered(trio.current_time() - self._began)
+        elif group.note_failure(self._handler, self._request, answer):
+            try:
+                return self.pass_on(False)
+            except Exception as error:
+                answer = error
+        return self._on_answer(answer)
+
+    def withdraw(self) -> None:
+        self._group.turns.done(self._handler)
+        self._withdraw()
 
 
 class OfferedServices:
@@ -234,9 +304,10 @@ class OfferedServices:
     def _register(self, name: str, group: _ServiceGroup, handler: ServiceHandler) -> None:
         """Register the group's handler with the combined concurrency. Requests waiting in the old queue stay there."""
         group.unregister()
+        all_forward = all(isinstance(each.fn, ForwardingHandler) for each in group.turns)
         group.unregister = self._registry.on_request(
             name,
-            group.answer,
+            _ToPrograms(group) if all_forward else group.answer,
             concurrency=max(1, group.turns.places),
             rate_per_s=handler.rate_per_s,
             waiting_max=handler.waiting_max,

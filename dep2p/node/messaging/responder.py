@@ -312,10 +312,16 @@ class InboundLink(Link):
     # Answers
 
     def answer_now(self, job: Job, data: bytes, head: bytes) -> bool:
-        """Send a small RESPONSE if the output has space. Returns False, with nothing done, when `answer` must do it."""
-        if len(data) > self._plain_bytes_max or self.out.is_full:
+        """Send a RESPONSE if the output has space. Returns False, with nothing done, when `answer` must do it."""
+        if self.out.is_full:
             return False
-        self._put_answer(job, 0, head, data)
+        if len(data) <= self._plain_bytes_max:
+            self._put_answer(job, 0, head, data)
+        elif len(data) <= min(_URGENT_BYTES, self.limits.message_bytes_max):
+            flags, body = compressed_body(self._compression, data)
+            self._put_answer(job, flags, head, body)
+        else:
+            return False
         return True
 
     async def answer(self, job: Job, data: bytes) -> None:

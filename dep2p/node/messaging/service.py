@@ -427,8 +427,13 @@ class Messaging:
     @unchecked
     def begin_request(self, peer: PeerId, call: MessageCall, on_answer: OnAnswer) -> Withdraw | None:
         """For the daemon: do as `request_once` without a task, for a ``call`` that is already checked. Returns None,
-        with nothing done, for a request that must wait, or may be compressed, retried or traced."""
+        with nothing done, for a request that must wait, or may be retried or traced."""
         return self._caller.begin_request(peer, call, on_answer) if self._trace_log is None else None
+
+    @unchecked
+    def can_begin(self, peer: PeerId) -> bool:
+        """Whether `begin_request` would now send a request that is not idempotent."""
+        return self._trace_log is None and self._caller.can_begin(peer)
 
     @unchecked
     def request_once(self, peer: PeerId, call: MessageCall) -> Coroutine[object, object, bytes]:

@@ -1,6 +1,10 @@
 """Services: list them, ask any member, ask all members about one."""
 
+from collections.abc import Awaitable, Callable
+from typing import Final
+
 import msgspec
+import trio
 
 from dep2p.base.seams import time
 from dep2p.control.calls import RequestAny
@@ -27,14 +31,18 @@ from dep2p.daemon.api.fields import (
 )
 from dep2p.daemon.api.route_rights import OBSERVE, InPath
 from dep2p.daemon.api.route_types import REALM_QUERY, returns, takes
-from dep2p.daemon.api.routing import ApiRoute, path_text
+from dep2p.daemon.api.routing import ApiRoute, WithShortcut, path_text
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import json_response, problem_of
 from dep2p.errors import Dep2pError
-from dep2p.node.messaging.member_services import ServiceMember, ServiceMemberInfo
+from dep2p.node.messaging.any_call import AnyCall
+from dep2p.node.messaging.context import OnAnswer, Withdraw
+from dep2p.node.messaging.member_services import AnyAnswer, FirstOutcome, ServiceMember, ServiceMemberInfo
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.services.options import AnyOptions
 from dep2p.types import PeerId
+
+_ENCODE: Final = msgspec.msgpack.Encoder().encode
 
 
 async def listing(control: Control, request: HttpRequest) -> ASGIApp:
@@ -61,24 +69,79 @@ def _summary(member: ServiceMember) -> ServiceSummary:
     )
 
 
-async def request_service(control: Control, op: RequestAnyOp) -> RequestReply:
-    """Ask any member that offers the service."""
+def _call_of(control: Control, op: RequestAnyOp) -> AnyCall:
     name, body = checked_name(op.name), checked_size(op.body, control.config.limits.message_bytes_max)
     usual_s, most_s = control.config.limits.request_timeout_s, control.bounds.timeout_max_s
+    timeout_s = within("timeout_s", op.timeout_s, default=usual_s, high=most_s)
+    return AnyCall(
+        name, body, timeout_s, op.idempotent, headers_of(op.headers), op.group, op.version, op.schema, op.wait
+    )
+
+
+async def request_service(control: Control, op: RequestAnyOp) -> RequestReply:
+    """Ask any member that offers the service."""
+    call, services, started_s = _call_of(control, op), control.node.services(op.realm).services, time.perf_counter()
     options: AnyOptions = {
-        "timeout_s": within("timeout_s", op.timeout_s, default=usual_s, high=most_s),
+        "timeout_s": call.timeout_s,
         "idempotent": op.idempotent,
-        "headers": headers_of(op.headers),
+        "headers": call.headers,
         "group": op.group,
         "version": op.version,
         "schema": op.schema,
         "wait": op.wait,
     }
-    services = control.node.services(op.realm).services
-    started_s = time.perf_counter()
     with control.lifecycle.work():
-        answer = await services.request_any(name, body, options)
+        answer = await services.request_any(call.name, call.body, options)
     return request_reply(answer.peer, answer.data, time.perf_counter() - started_s)
+
+
+def begin_service_request(control: Control, op: RequestAnyOp, on_result: OnAnswer) -> Withdraw | None:
+    """The `Shortcut` of `request_service`. Only the tries after a failed one get a task."""
+    call, services, started_s = _call_of(control, op), control.node.services(op.realm).services, time.perf_counter()
+    lifecycle = control.lifecycle
+    retries: trio.CancelScope | None = None
+
+    def on_outcome(outcome: FirstOutcome) -> None:
+        nonlocal retries
+        if callable(outcome):
+            retries = trio.CancelScope()
+            control.nursery.start_soon(try_again, outcome, retries)
+            return
+        lifecycle.end_work()
+        result: bytes | Exception
+        try:
+            if isinstance(outcome, Exception):
+                result = outcome
+            else:
+                result = _ENCODE(request_reply(outcome.peer, outcome.data, time.perf_counter() - started_s))
+        except Exception as error:  # it must not reach the connection's reader, which has other answers in hand
+            result = error
+        on_result(result)
+
+    async def try_again(tries: Callable[[], Awaitable[AnyAnswer]], scope: trio.CancelScope) -> None:
+        with scope:
+            await trio.lowlevel.checkpoint_if_cancelled()  # a try sends before it waits
+            outcome: FirstOutcome
+            try:
+                outcome = await tries()
+            except Exception as error:
+                outcome = error
+            if not scope.cancel_called:
+                on_outcome(outcome)
+
+    lifecycle.require_running()
+    if (give_up := services.begin_request(call, on_outcome)) is None:
+        return None
+    lifecycle.begin_work()
+
+    def withdraw() -> None:
+        lifecycle.end_work()
+        if retries is None:
+            give_up()
+        else:
+            retries.cancel()
+
+    return withdraw
 
 
 async def request_any(control: Control, request: HttpRequest) -> ASGIApp:
@@ -118,7 +181,7 @@ ROUTES: list[ApiRoute] = [
         request_any,
         InPath("name", RightKind.REQUEST),
         takes(RequestAny, RequestReply),
-        link={RequestAnyOp: request_service},
+        link={RequestAnyOp: WithShortcut(request_service, begin_service_request)},
         path_names=("name",),
     ),
     ApiRoute(
