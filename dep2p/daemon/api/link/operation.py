@@ -5,10 +5,12 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
+from dep2p.base.concurrency.exception_groups import first_error
 from dep2p.control.link import Op
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.route_rights import AnyName, NameRule
 from dep2p.daemon.api.routing import ApiRoute, Attempt, CallJoining, Shortcut, WithShortcut
+from dep2p.daemon.problems import problem_of
 from dep2p.daemon.tokens import IssuedToken
 
 OpRule = Callable[[IssuedToken, Control, Any], Awaitable[None]]
@@ -36,6 +38,20 @@ class ImmediateOperation:
     rule: AnyName
     """For any name: the call has a random id that only a call with the right for its name has got."""
     perform: Callable[[Control, Any], None]
+
+
+def count_calls(control: Control, operation: LinkOperation | ImmediateOperation, status: int, calls: int = 1) -> None:
+    """Count calls that have ended."""
+    control.requests[(*operation.route, status)] += calls
+
+
+def counted_problem(
+    control: Control, operation: LinkOperation | ImmediateOperation, error: Exception
+) -> dict[str, object]:
+    """Count a call that has failed, and return its problem."""
+    problem = problem_of(first_error(error))
+    count_calls(control, operation, int(str(problem["status"])))
+    return problem
 
 
 def operations_of(routes: Iterable[ApiRoute]) -> dict[type[Op], LinkOperation | ImmediateOperation]:
