@@ -30,6 +30,8 @@ STALLED: Final = "stalled"
 """The ``reason`` of the heartbeat after a time in which the node did not run."""
 BACKLOGS: Final = "backlogs"
 """The ``reason`` of the event that begins a node's list of backlogs."""
+ROUTER: Final = "router"
+"""The ``reason`` of the event whose ``name`` lists the parameters of a router."""
 BACKLOGS_MAX: Final = 256
 """The entries of such a list. It has the stuck readers first, and then the longest backlogs."""
 BacklogState = Literal["absent", "unhandled", "failing", "hung", "dying", "behind"]
@@ -288,7 +290,10 @@ class NotifyEvent(TraceEvent, tag="notify"):
 
 
 class StreamEvent(TraceEvent, tag="stream"):
-    """A stream of an app was opened (``state`` ``open``) or ended (``closed``, ``reset``)."""
+    """A stream of an app was opened (``state`` ``open``) or ended (``closed``, ``reset``).
+
+    ``outcome``: how it ended, as for a request; ``cancelled`` if this side has reset it.
+    """
 
     peer: str
     name: str
@@ -299,6 +304,7 @@ class StreamEvent(TraceEvent, tag="stream"):
     bytes_out: int | None = None
     reason: str | None = None
     attrs: dict[str, str] | None = None
+    outcome: str | None = None
 
 
 # Delivery, sessions, queues -------------------------------------------------------------------------------------------
@@ -377,7 +383,8 @@ class QueueEvent(TraceEvent, tag="queue"):
     letter), ``expired``. ``position``: the message's number in its queue (partition). ``key``: what its order key
     hashes to, when it has one. ``duration_us``: since it was published, when it is handed out; since it was handed out,
     when its consumer is done with it. ``service_us``: the part of that in which a handler ran, if that is known.
-    ``peer``: the worker's member. A job of a batch has the batch's ``name``, its ``count`` of jobs, and its own index.
+    ``peer``: the worker's member. In ``published``, ``duration_us`` is the delay that was asked for.
+    A job of a batch has the batch's ``name``, its ``count`` of jobs, and its own index.
     """
 
     namespace: str
@@ -448,7 +455,7 @@ class DepthsEvent(TraceEvent, tag="depths"):
 
     With a ``reason`` it is a heartbeat: `IDLE`, `STALLED` for ``duration_us``, or `RESTATED` with the run's ``sample``
     and no depths. Or it is part of a list of backlogs: `BACKLOGS` begins one of ``count`` entries, and each entry has
-    a `BacklogState`. Older readers would count a new kind of event as missing.
+    a `BacklogState`. Or it is a `ROUTER`. Older readers would count a new kind of event as missing.
     """
 
     depths: list[Depth]

@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from dep2p.gossipsub.params import GossipParams
 from dep2p.gossipsub.rpc import Rpc, RpcMessage
 from dep2p.gossipsub.tracing.libp2p_events import (
     AddPeer,
@@ -116,3 +117,15 @@ def control_bytes(rpc: Rpc) -> int:
 
 def _reference(message: RpcMessage) -> schema.MessageRef:
     return schema.MessageRef(message.id, message.topic, len(message.data))
+
+
+_TUNED: Final = (
+    *("d", "d_lo", "d_hi", "d_score", "d_out", "d_lazy", "gossip_factor", "heartbeat_interval_s", "mcache_windows"),
+    *("mcache_gossip_windows", "prune_backoff_s", "idontwant_bytes_min", "flood_publish"),
+)
+
+
+def router_event(params: GossipParams, node: str, seq: int, t_us: int, realm: str | None = None) -> schema.TraceEvent:
+    """Return the event that lists the parameters by which a mesh is tuned."""
+    text = " ".join(f"{name}={getattr(params, name)}" for name in _TUNED)
+    return schema.DepthsEvent(V, node, seq, t_us, [], reason=schema.ROUTER, realm=realm, name=text)

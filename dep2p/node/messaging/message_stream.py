@@ -114,6 +114,7 @@ class MessageStream:
         self._discards = False
         self._reader = Sleeper()
         self._left = trio.Event()
+        self._was_reset_here = False
         self._opened = False
         self._error: Dep2pError | None = None
         self._error_reported = False
@@ -531,6 +532,7 @@ class MessageStream:
         """Abort both directions at once; what the peer has not received yet is lost. Idempotent, never raises."""
         self._left.set()
         if not self.is_over:
+            self._was_reset_here = True
             self._fail(StreamClosedError("the stream was reset on this side"), b"")
         self._stream.reset()
 
@@ -538,6 +540,11 @@ class MessageStream:
 def timeouts_of(stream: MessageStream) -> StreamTimeouts:
     """Return the timeouts that its opener gave a stream."""
     return stream._machine.timeouts  # pyright: ignore[reportPrivateUsage]
+
+
+def was_reset_here(stream: MessageStream) -> bool:
+    """Whether a stream's error comes from a `reset` on this side, which says nothing about the peer."""
+    return stream._was_reset_here  # pyright: ignore[reportPrivateUsage]
 
 
 def abort_for_refused_item(stream: MessageStream, error: BaseException) -> bool:

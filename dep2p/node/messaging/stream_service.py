@@ -27,7 +27,7 @@ from dep2p.node.messaging.context import MessagingContext
 from dep2p.node.messaging.handlers import Registry
 from dep2p.node.messaging.message_stream import MessageStream, abort_for_refused_item, timeouts_of, wait_abandoned
 from dep2p.node.messaging.stream_handlers import StreamEntry, StreamHandler, StreamTurn
-from dep2p.node.messaging.trace_events import trace_stream
+from dep2p.node.messaging.trace_events import trace_stream, trace_unopened_stream
 from dep2p.node.realm.links.opening import open_member_stream
 from dep2p.node.tracing.event_log import TraceLog
 from dep2p.protocols.messaging.admission import PeerLoad
@@ -110,6 +110,8 @@ class StreamService:
             raw = await open_member_stream(self._gate, peer, self.protocol, self._limits)
         except Dep2pError as error:
             error.is_unsent = True
+            if self.trace_log is not None:
+                trace_unopened_stream(self.trace_log, peer, name, error)
             raise
         stream = self._make(raw, is_opener=True, timeouts=timeouts)
         lingers = False

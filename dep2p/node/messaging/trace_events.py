@@ -3,7 +3,7 @@
 from typing import Final, Literal, NamedTuple
 
 from dep2p.errors import Dep2pError, WireError
-from dep2p.node.messaging.message_stream import MessageStream
+from dep2p.node.messaging.message_stream import MessageStream, was_reset_here
 from dep2p.node.realm.links.loss import short_reason
 from dep2p.node.tracing.event_log import TraceLog
 from dep2p.traces import schema
@@ -55,7 +55,11 @@ def trace_stream(log: TraceLog, peer: PeerId, name: str, side: str, ended: Messa
         return
     error = ended.error
     state, reason = ("closed", None) if error is None else ("reset", short_reason(error)[:200])
-    counts = ended.bytes_in, ended.bytes_out
-    log.put(
-        schema.StreamEvent(V, log.node, 0, log.t_us(), peer, name, side, state, round(took_s * 1e6), *counts, reason)
-    )
+    outcome = "ok" if error is None else "cancelled" if was_reset_here(ended) else outcome_of(error)
+    sums = round(took_s * 1e6), ended.bytes_in, ended.bytes_out
+    log.put(schema.StreamEvent(V, log.node, 0, log.t_us(), peer, name, side, state, *sums, reason, outcome=outcome))
+
+
+def trace_unopened_stream(log: TraceLog, peer: PeerId, name: str, error: Dep2pError) -> None:
+    """A stream could not be opened, since its peer was not reached."""
+    log.put(schema.StreamEvent(V, log.node, 0, log.t_us(), peer, name, "out", "reset", outcome=outcome_of(error)))

@@ -58,6 +58,7 @@ class TracedQueues:
                 if log.is_sampled(msg):
                     message = rows.get(seq)
                     key, size = (None, None) if message is None else (_key(message), len(message.body))
+                    delay_us = message.due_us - t if message is not None and message.due_us > t else None
                     log.put(
                         schema.QueueEvent(
                             *(V, log.node, 0, t, queue.namespace, queue.name, "published", msg),
@@ -65,6 +66,7 @@ class TracedQueues:
                             position=seq,
                             key=key,
                             size=size,
+                            duration_us=delay_us,
                         )
                     )
 
@@ -81,9 +83,9 @@ class TracedQueues:
         if (event := self._event(channel, "handed_out", partition, message)) is not None:
             event.consumer, event.peer, event.attempt = to.trace_name, self._member_of(to), attempts
             event.duration_us = max(0, event.t - message.published_us)
-            if channel.has_author_order:
+            if channel.has_author_order or message.due_us or message.priority:
                 # A report expects the hand-outs of a key in the order of their positions. A FIFO channel of a capture
-                # leaves that order on purpose, to restore each author's.
+                # leaves that order on purpose, to restore each author's. So does a delay or a priority.
                 event.key = None
             self._log.put(event)
 

@@ -138,10 +138,10 @@ class Clocks:
     async def ask(self, connection: Connection) -> "ClockExchange | None":
         """Return the best of some exchanges on a verified connection; None, and counted, when none succeeded."""
         stream: ByteStream | None = None
+        exchanges: list[ClockExchange] = []
         try:
             with trio.fail_after(_TIMEOUT_S):
                 stream = await connection.open_stream(self._protocol, timeout_s=self._limits.stream_open_timeout_s)
-                exchanges: list[ClockExchange] = []
                 for _ in range(ROUNDS):
                     asked_us = self._now_us()
                     stream.write_nowait(encode_ask(asked_us), urgent=True)
@@ -152,14 +152,16 @@ class Clocks:
             self._counts["readings_failed_not_supported"] += 1
         except ProtocolError:
             self._counts["readings_failed_malformed"] += 1
+            exchanges.clear()
         except Dep2pError, trio.TooSlowError:
-            self._counts["readings_failed"] += 1
+            # A slow link has no time for all exchanges, and a report needs its readings most.
+            self._counts["readings" if exchanges else "readings_failed"] += 1
         else:
             self._counts["readings"] += 1
             return best(exchanges)
         if stream is not None:
             stream.reset()
-        return None
+        return best(exchanges) if exchanges else None
 
 
 async def _read(stream: ByteStream, size: int) -> bytes:

@@ -18,6 +18,7 @@ from dep2p.base.limits import Limits
 from dep2p.base.seams import threads, time
 from dep2p.calls.credentials import RealmChoice
 from dep2p.errors import NotInRealmError, TraceError, TraceRunningError
+from dep2p.gossipsub.tracing.schema_events import router_event
 from dep2p.host.interface import Host
 from dep2p.node.delivery.receipts import Statuses
 from dep2p.node.messaging.service import Messaging
@@ -183,7 +184,7 @@ class Tracer:
             log.put(schema.NodeStartEvent(V, self._own, 0, log.t_us(), __version__, sample=sample))
             self._name_realms(run)
             for pubsub in self._sources.pubsubs():
-                pubsub.trace_to(self.log)
+                self._attach_pubsub(pubsub)
             for messaging, delivery in self._sources.apps():
                 self._attach_apps(messaging, delivery)
             for part in self._sources.parts():
@@ -195,7 +196,7 @@ class Tracer:
     def attach(self, pubsub: PubSub, messaging: Messaging, delivery: "ReliableDelivery", sessions: Traceable) -> None:
         """Connect the parts of a realm that is joined while the trace may be running."""
         if self.is_on:
-            pubsub.trace_to(self.log)
+            self._attach_pubsub(pubsub)
             self._attach_apps(messaging, delivery)
             sessions.trace_to(self.log)
 
@@ -210,6 +211,11 @@ class Tracer:
 
     def _wake_writer(self) -> None:
         self._wake.set()
+
+    def _attach_pubsub(self, pubsub: PubSub) -> None:
+        realm = pubsub.realm_id or schema.PUBLIC_REALM
+        self.log.put_routine(router_event(pubsub.params, self._own, 0, self.log.t_us(), realm))
+        pubsub.trace_to(self.log)
 
     def _attach_apps(self, messaging: Messaging, delivery: "ReliableDelivery | None") -> None:
         messaging.trace_to(self.log)

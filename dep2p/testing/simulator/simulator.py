@@ -466,7 +466,7 @@ def simulate(
     """
     if trace_dir is None:
         return _simulate(scenario, None, on_progress)
-    with TraceDir(home_path(trace_dir), rpcs=trace_rpcs) as trace:
+    with TraceDir(home_path(trace_dir), rpcs=trace_rpcs, params=scenario.params) as trace:
         return _simulate(scenario, trace, on_progress)
 
 

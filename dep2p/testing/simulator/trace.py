@@ -7,8 +7,9 @@ from typing import Final, Self
 
 import zstandard
 
+from dep2p.gossipsub.params import GossipParams
 from dep2p.gossipsub.tracing.libp2p_events import DropRpc, RecvRpc, SendRpc, Trace
-from dep2p.gossipsub.tracing.schema_events import trace_events
+from dep2p.gossipsub.tracing.schema_events import router_event, trace_events
 from dep2p.traces.files import FRAME_EVENTS, ZSTD_LEVEL, FileName, GrowingFile, trace_files
 from dep2p.traces.schema import SCHEMA_VERSION, SIMULATION_ENDED, NodeStartEvent, NodeStopEvent, TraceEvent
 from dep2p.types import PeerId
@@ -27,7 +28,7 @@ class TraceDir:
     sent, received and dropped RPCs are left out, which are nine tenths of the bytes. Raises ``OSError``.
     """
 
-    def __init__(self, directory: Path, *, rpcs: bool = True) -> None:
+    def __init__(self, directory: Path, *, rpcs: bool = True, params: GossipParams | None = None) -> None:
         directory.mkdir(parents=True, exist_ok=True)
         if earlier := trace_files([directory]):
             _logger.warning(
@@ -38,6 +39,8 @@ class TraceDir:
             )
         self.directory = directory
         self.rpcs = rpcs
+        self._params = params
+        """Those of the scenario, until the first node has written them."""
         self.events: int = 0
         self.paths: list[Path] = []
         self._compressor = zstandard.ZstdCompressor(level=ZSTD_LEVEL)
@@ -73,6 +76,9 @@ class TraceDir:
         if run is None:
             run = self._runs[own] = _SimulatedRun(own, t_us)
             self._put(run, NodeStartEvent(SCHEMA_VERSION, own, 0, t_us, "simulation"))
+            if self._params is not None:
+                self._put(run, router_event(self._params, own, run.seq, t_us))
+                self._params = None
         for event in trace_events(trace, own, run.seq, t_us):
             self._put(run, event)
 

@@ -105,8 +105,9 @@ async def test_started_in_the_middle_it_begins_with_how_things_are(
         assert await tracer.stop("again") == ended
         (events,) = runs_in(tmp_path)
         assert_whole(events)
-        assert [event["kind"] for event in events] == ["node_start", "realm", "add_peer", "join", "graft", "node_stop"]
-        assert events[2]["peer"] == events[4]["peer"] == nodes[1].peer_id
+        kinds = ["node_start", "realm", "depths", "add_peer", "join", "graft", "node_stop"]
+        assert [event["kind"] for event in events] == kinds and events[2]["name"].startswith("d=6 d_lo=4 ")
+        assert events[3]["peer"] == events[5]["peer"] == nodes[1].peer_id
         assert events[-1]["reason"] == "enough"
         before = nodes[0].counters()["trace_events"]
         await nodes[0].publish("chat", b"unseen")
