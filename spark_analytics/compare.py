@@ -5,6 +5,7 @@ import json
 import math
 import re
 import statistics
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -147,8 +148,13 @@ def readings(
                 continue
             yield from readings(inner, f"{path}/{key}" if path else key, (*words, key), labels)
     elif _is_array(value):
-        for item in filter(_is_object, value):
-            mine = tuple((key, str(item[key])) for key in _LABELS if key in item)
+        items: list[tuple[dict[str, object], tuple[tuple[str, str], ...]]] = [
+            (item, tuple((key, str(item[key])) for key in _LABELS if key in item)) for item in filter(_is_object, value)
+        ]
+        uses = Counter(mine for _, mine in items)
+        for item, mine in items:
+            if uses[mine] > 1 and "broker" in item:  # its id differs between runs, so it is a label only where needed
+                mine += (("broker", str(item["broker"])),)
             # The namespace of a queue is its realm, which differs between the runs of one experiment.
             yield from readings(
                 item, "/".join([path, *(text for key, text in mine if key != "namespace")]), words, mine

@@ -205,6 +205,8 @@ def report_of(
     figures["input"]["files_left_out"] += len({fault.path for fault in faults if fault.is_lost})
     listed = findings(found, figures) + of_files(faults)
     figures["findings"] = {level: sum(item.level == level for item in listed) for level in ("bad", "look", "note")}
+    current = [item.level for item in listed if item.is_current]
+    figures["findings"] |= {"current": len(current), "current_bad": current.count("bad")}
     return TraceReport(found, figures, listed, options.title, engine.describe())
 
 

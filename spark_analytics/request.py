@@ -78,7 +78,10 @@ class AnalysisRequest:
     )
     until: str | None = _option(None, "End at this time, written as for --since.", "TIME")
     fail_on: Sequence[str] = _option(
-        (), "Exit with 1 if this condition holds: 'latency_p99_ms>200' (may be repeated).", "RULE"
+        (),
+        "Exit with 1 if this condition holds: 'latency_p99_ms>200', or 'findings_current>0' for what is wrong now "
+        "(may be repeated).",
+        "RULE",
     )
     query: Sequence[str] = _option(
         (),

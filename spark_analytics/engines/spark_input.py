@@ -121,7 +121,8 @@ class TraceSource:
         if any(self._session.conf.get(name, None) for name in names):
             return True
         try:
-            self._binary_files([f"{url}/_dep2p-probe"]).inputFiles()
+            # With a single path, Spark first looks for the log of a stream there, and prints the failure's stack trace.
+            self._binary_files([f"{url}/_dep2p-probe-{number}" for number in (1, 2)]).inputFiles()
         except Exception as error:  # its class depends on the version of Spark, and on Spark Connect
             return not any(text in str(error) for text in ("No FileSystem for scheme", "S3AFileSystem not found"))
         return True

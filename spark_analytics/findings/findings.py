@@ -5,16 +5,18 @@ from typing import Final
 from dep2p.spark_analytics.findings.apps import count_lost_publishes, of_apps
 from dep2p.spark_analytics.findings.attacks import of_attacks
 from dep2p.spark_analytics.findings.backlogs import with_backlogs
+from dep2p.spark_analytics.findings.causes import without_effects
 from dep2p.spark_analytics.findings.dropped_events import with_dropped_events
 from dep2p.spark_analytics.findings.links import ends_of, of_links
 from dep2p.spark_analytics.findings.loss_periods import with_loss_periods
-from dep2p.spark_analytics.findings.model import Finding
+from dep2p.spark_analytics.findings.model import Finding, capped
 from dep2p.spark_analytics.findings.outages import with_outages
 from dep2p.spark_analytics.findings.pubsub import of_pubsub
 from dep2p.spark_analytics.findings.row_bound import of_row_bound
 from dep2p.spark_analytics.findings.trace import of_several_runs, of_trace
 from dep2p.spark_analytics.findings.unacknowledged import of_unacknowledged
-from dep2p.spark_analytics.findings.workers import of_workers
+from dep2p.spark_analytics.findings.work import of_work
+from dep2p.spark_analytics.findings.workers import of_hung_workers
 from dep2p.spark_analytics.metrics.analysis import Analysis
 from dep2p.spark_analytics.metrics.figures import Figures
 
@@ -35,11 +37,13 @@ def findings(found: Analysis, figures: Figures) -> list[Finding]:
         *of_apps(found, figures),
         *of_unacknowledged(found),
         *links,
-        *of_workers(found, ends_of(links)),
+        *capped(of_hung_workers(found), "workers"),
+        *of_work(found, ends_of(links)),
         *of_trace(found, figures),
     ]
     others = with_backlogs(found, figures, others)
-    others = _by_losses(with_outages(found, with_loss_periods(found, others)), figures, count_lost_publishes(found))
+    others = without_effects(found, with_loss_periods(found, others))
+    others = _by_losses(with_outages(found, others), figures, count_lost_publishes(found))
     # Mixed runs and cut tables come first, since they put all other findings in doubt.
     listed = [*of_several_runs(found), *of_row_bound(found), *of_attacks(found), *with_dropped_events(found, others)]
     return sorted(listed, key=lambda item: _ORDER[item.level])

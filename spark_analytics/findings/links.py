@@ -10,13 +10,16 @@ import pandas as pd
 
 from dep2p.spark_analytics.durations import us_text
 from dep2p.spark_analytics.findings.model import Finding, capped, clock_time
+from dep2p.spark_analytics.kernels.snapshots import FAR_US
 from dep2p.spark_analytics.metrics.analysis import Analysis
+from dep2p.spark_analytics.metrics.troubles import RECENT_US
 
 _READINGS_MIN: Final = 3
 _LATE_MIN: Final = 4
 _LATE_SHARE_MIN: Final = 0.15
 _LASTING_US: Final = 100_000_000
 """A burst fills a healthy link for a moment too, so the late readings must be from three different minutes."""
+_PROBE_US: Final = 60_000_000
 _UNSTEADY_US: Final = 10_000
 _TIMES_THE_OTHER_END: Final = 2
 _SUMS: Final = {"readings": "sum", "late": "sum", "longest_us": "max", "first_t": "min", "last_t": "max"}
@@ -30,12 +33,35 @@ def probed_pairs(found: Analysis) -> pd.DataFrame:
     return pairs[pairs["readings"] >= _READINGS_MIN]
 
 
+def _judged_pairs(pairs: pd.DataFrame, slow: pd.DataFrame) -> pd.DataFrame:
+    """Mark the ``bad`` pairs. A probe is also late if its round trip is far above the pair's best.
+
+    The newest run of late probes is judged by itself, so a long healthy past does not hide it.
+    """
+    key = ["node", "peer"]
+    slow = pd.concat([slow, slow.rename(columns={"node": "peer", "peer": "node"})])
+    slow = slow.merge(pairs[[*key, "trip_min_us"]]).sort_values("first_t", kind="stable")
+    slow["longest_us"] = slow["longest_us"].clip(lower=slow["trip_us"] - slow["trip_min_us"])
+    slow = slow[slow["is_late"] | (slow["trip_us"] >= FAR_US + 3 * slow["trip_min_us"])]
+    slow["run"] = (
+        (slow["first_t"] - slow.groupby(key)["last_t"].shift() > RECENT_US).groupby([slow[n] for n in key]).cumsum()
+    )
+    sums = {name: how for name, how in _SUMS.items() if name != "readings"}
+    runs = slow.groupby([*key, "run"], as_index=False).agg(sums)
+    probes = 2 * ((runs["last_t"] - runs["first_t"]) // _PROBE_US + 1)
+    runs = runs.assign(probes=probes)[(runs["late"] >= (_LATE_SHARE_MIN * probes).clip(lower=3))]
+    runs = runs[runs["last_t"] - runs["first_t"] >= _LASTING_US].drop_duplicates(key, keep="last")
+    rows = pd.concat([runs, slow.groupby(key, as_index=False).agg(sums)]).drop_duplicates(key)
+    pairs = pairs.drop(columns=list(sums)).merge(rows, "left").fillna({"late": 0}).astype({"late": "int64"})
+    pairs["readings"] = pairs["readings"].clip(upper=pairs["probes"]).clip(lower=pairs["late"]).astype("int64")
+    return pairs.assign(bad=pairs["late"] >= (_LATE_SHARE_MIN * pairs["readings"]).clip(lower=2))
+
+
 def of_links(found: Analysis) -> list[Finding]:
     """Name each node whose probes are late with most of its peers, and each further pair whose probes are late."""
-    if not found.tables["link_readings"]["late"].any():
+    if not len(found.tables["slow_readings"]) or not len(pairs := probed_pairs(found)):
         return []
-    pairs = probed_pairs(found)
-    pairs = pairs.assign(bad=pairs["late"] >= (_LATE_SHARE_MIN * pairs["readings"]).clip(lower=2), pairs=1)
+    pairs = _judged_pairs(pairs, found.tables["slow_readings"]).assign(pairs=1)
     nodes = pairs.groupby("node").agg({**_SUMS, "bad": "sum", "pairs": "sum"})
     is_bad = (2 * nodes["bad"] > nodes["pairs"]) & _is_lasting(nodes)
     # Of two nodes with a bad link between them, the one with more bad links is the cause. With equally many, either is.
@@ -67,7 +93,7 @@ def _is_lasting(rows: pd.DataFrame) -> pd.Series:
 def _of_node(found: Analysis, row: Any) -> Finding:
     text = f"the link of {found.label(row.Index)} {_lateness(row)}; check its connection and load"
     evidence: dict[str, object] = {"late": int(row.late), "probes": int(row.readings)}
-    return Finding("look", "slow-link", text, row.Index, int(row.first_t), evidence)
+    return Finding("look", "slow-link", text, row.Index, int(row.first_t), evidence, _passed(found, row))
 
 
 def _of_pair(found: Analysis, row: Any, swings_us: pd.Series) -> Finding:
@@ -78,7 +104,11 @@ def _of_pair(found: Analysis, row: Any, swings_us: pd.Series) -> Finding:
             cause, advice = end, f"check {found.label(end)} first, since its round trips to all others vary too"
     text = f"the link between {found.label(row.node)} and {found.label(row.peer)} {_lateness(row)}; {advice}"
     evidence = {"late": int(row.late), "probes": int(row.readings), "node": row.node, "peer": row.peer}
-    return Finding("look", "slow-link", text, cause, int(row.first_t), evidence)
+    return Finding("look", "slow-link", text, cause, int(row.first_t), evidence, _passed(found, row))
+
+
+def _passed(found: Analysis, row: Any) -> int | None:
+    return int(row.last_t) if found.last_t - row.last_t > 3 * _PROBE_US else None
 
 
 def _lateness(row: Any) -> str:

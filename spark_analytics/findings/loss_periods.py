@@ -28,5 +28,5 @@ def with_loss_periods(found: Analysis, others: list[Finding]) -> list[Finding]:
                 f"{clock_time(row.end)}, far more than at other times; --since and --until show that period alone"
             )
             evidence = {"seconds": (row.end - row.begin) / 1e6, "lost": row.missing}
-            result.append(Finding("bad", "loss-period", text, row.topic, row.begin, evidence))
+            result.append(Finding("bad", "loss-period", text, row.topic, row.begin, evidence, found.passed(row.end)))
     return others + result

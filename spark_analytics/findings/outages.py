@@ -43,9 +43,8 @@ def with_outages(found: Analysis, others: list[Finding]) -> list[Finding]:
                 "seconds": ((row.end if row.is_over else found.last_t) - row.begin) / 1e6,
                 "is_over": row.is_over,
             }
-            added.append(
-                _with_costs(Finding("look", row.kind, outage_text(found, row), row.node, row.begin, evidence), costs)
-            )
+            text, until_t = outage_text(found, row), row.end if row.is_over else None
+            added.append(_with_costs(Finding("look", row.kind, text, row.node, row.begin, evidence, until_t), costs))
     result = [_with_costs(each, totals[at]) if at in totals else each for at, each in enumerate(others)]
     crashed = [each for each in result if each.kind in CRASHES]
     restarted = sorted((each for each in result if each.kind == "restarted"), key=lambda each: each.level)

@@ -19,6 +19,10 @@ class _Restart(NamedTuple):
     t: int
     down_s: float
 
+    @property
+    def back_t(self) -> int:
+        return self.t + round(self.down_s * 1e6)
+
 
 def of_runs(found: Analysis) -> list[Finding]:
     """Find runs that ended. A trace that only ends early is behind: its files come later than those of others.
@@ -62,7 +66,8 @@ def _restarted(found: Analysis, node: str, stops: list[_Restart]) -> Finding | N
     if not stops:
         return None
     when, evidence = _when(stops)
-    return Finding("note", "restarted", f"{found.label(node)} stopped {when}", node, stops[0].t, evidence)
+    text = f"{found.label(node)} stopped {when}"
+    return Finding("note", "restarted", text, node, stops[0].t, evidence, stops[-1].back_t)
 
 
 def _crashed(found: Analysis, node: str, crashes: list[_Restart], final: Any) -> Finding | None:
@@ -82,7 +87,11 @@ def _crashed(found: Analysis, node: str, crashes: list[_Restart], final: Any) ->
             "cut off, or its last file is missing"
         )
         evidence["last_t"] = times[-1]
-    return Finding("bad", CRASHES[is_loop], "; ".join(texts), node, times[0], evidence) if times else None
+    if not times:
+        return None
+    is_due_again = is_loop and found.last_t - times[-1] <= 2 * (times[-1] - times[-2])
+    until_t = None if final is not None or is_due_again else crashes[-1].back_t
+    return Finding("bad", CRASHES[is_loop], "; ".join(texts), node, times[0], evidence, until_t)
 
 
 def _quiet_s(found: Analysis, node: str, *, is_idle: bool, is_gone: bool) -> float:

@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from dep2p.spark_analytics.ingest.dates import DAY_US
 from dep2p.spark_analytics.ingest.screen import T_END_US
-from dep2p.spark_analytics.kernels.apps import ENDS
+from dep2p.spark_analytics.kernels.apps import ENDS, JOB_ENDS
 from dep2p.spark_analytics.kernels.holds import unfinished_holds
 from dep2p.spark_analytics.kernels.measure import reduce_partition
 from dep2p.spark_analytics.kernels.partials import (
@@ -50,7 +50,7 @@ _PUBSUB = (
     "reject_rows",
 )
 _ORDERED = {"arrived_rows": WAIT_US_MAX, "keyed_rows": KEY_US_MAX}
-_QUEUE_ENDS = ("published", "finished", "dead", "dropped", "expired")
+_QUEUE_ENDS = ("published", *JOB_ENDS)
 
 
 def reduce_period(scope: PassScope, end_us: int, rows: Tables) -> Tables:

@@ -14,7 +14,7 @@ from dep2p.spark_analytics.kernels.traffic import map_messages, map_rpcs, reduce
 _BY_TOPIC = {
     *("copies", "rejects", "validation", "discards", "recovered", "forwarded", "announced", "delivery_names"),
     *("hops", "latency", "losses", "coverage", "publishers", "topic_sums"),
-    *("unanswered", "answered", "rejected_by", "accepted_by"),
+    *("unanswered", "answered", "rejected_by", "accepted_by", "work", "pooled"),
 }
 """The results that count messages by topic."""
 
@@ -27,7 +27,7 @@ def map_split(scope: PassScope, split: SilverSplit) -> Tables:
 
 def reduce_partition(scope: PassScope, rows: Tables) -> Tables:
     """Return the partial results of the shuffled rows of a partition."""
-    return _in_groups(reduce_messages(rows, scope) | reduce_apps(rows), scope)
+    return _in_groups(reduce_messages(rows, scope) | reduce_apps(rows, scope), scope)
 
 
 def _in_groups(tables: Tables, scope: PassScope) -> Tables:

@@ -38,11 +38,17 @@ def map_readers(split: SilverSplit, scope: PassScope) -> Tables:
     node = np.where(fates.is_given_up, numbers(lost, "peer_id"), numbers(lost, "node_id"))
     losses = pa.table({"msg_id": lost["msg_id"], "node_id": node, **fates._asdict()})
     gaps = scope.selected(where(rows, is_kind(rows, "reader") & among(rows, "state", ["gap"])).drop_null())
+    pooled = where(rows, is_kind(rows, "hold") & among(rows, "state", ["pooled"]) & scope.within(numbers(rows, "t")))
     return {
-        "history_gaps": grouped(gaps, "node_id topic_id consumer reason", gaps=COUNT, first_t=("min", "t")),
-        "discards": grouped(counted, "node_id topic_id consumer reason", messages=COUNT, first_t=("min", "t")),
+        "history_gaps": grouped(
+            gaps, "node_id topic_id consumer reason", gaps=COUNT, first_t=("min", "t"), last_t=("max", "t")
+        ),
+        "discards": grouped(
+            counted, "node_id topic_id consumer reason", messages=COUNT, first_t=("min", "t"), last_t=("max", "t")
+        ),
         "discard_rows": shuffled(where(losses, fates.is_dropped | fates.is_given_up), "msg_id"),
         **map_holds(rows),
+        "pooled": grouped(scope.in_minutes(pooled), "topic_id bucket minute", messages=COUNT, last_t=("max", "t")),
         "app_story": _story(split, scope),
     }
 

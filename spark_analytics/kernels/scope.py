@@ -14,6 +14,7 @@ from dep2p.spark_analytics.kernels.partials import among, mixed, numbers, ranges
 from dep2p.spark_analytics.kernels.skew import Cuts
 from dep2p.spark_analytics.kernels.stages import SilverSplit
 
+MINUTE_US = 60_000_000
 SPREAD_US_MAX = 600_000_000
 """Events of pub/sub further than this outside a selected time are not read: routers forget a message much sooner."""
 
@@ -115,6 +116,8 @@ class PassScope:
     group_of: Mapping[int, int] = field(default_factory=dict)
     """The topics whose results count for one of the patterns ``groups``, each with that pattern's key."""
     outages: OutageSpans = NO_OUTAGES
+    recent_minute: int = 0
+    """The first minute that results keep apart within their steps."""
 
     def read(self, split: SilverSplit, part: str, names: str) -> pa.Table:
         """Read the events of the selected topics, with their corrected ``t``, ``k``, three ids, and these columns."""
@@ -154,6 +157,12 @@ class PassScope:
             rows = rows.filter(self.selects(*(numbers(rows, name) for name in ("node_id", "peer_id", "t"))))
         return with_columns(rows, bucket=numbers(rows, "t") // self.bucket_us)
 
+    def in_minutes(self, rows: pa.Table) -> pa.Table:
+        """Add the ``bucket`` and the ``minute`` of each event. Old events share the minute 0, so a long trace has few
+        rows, and its newest minutes still stand out."""
+        t = numbers(rows, "t")
+        return aged(with_columns(rows, bucket=t // self.bucket_us, minute=t // MINUTE_US), self.recent_minute)
+
     def selects(self, node: np.ndarray, peer: np.ndarray, t: np.ndarray) -> np.ndarray:
         """Mark the selected events."""
         keep = self.within(t)
@@ -165,6 +174,12 @@ class PassScope:
     def within(self, t: np.ndarray) -> np.ndarray:
         """Mark the selected times."""
         return np.ones(len(t), dtype=bool) if self.window is None else (self.window[0] <= t) & (t < self.window[1])
+
+
+def aged(rows: pa.Table, recent_minute: int) -> pa.Table:
+    """Set each ``minute`` before this one to 0."""
+    minute = numbers(rows, "minute")
+    return with_columns(rows, minute=minute * (minute >= recent_minute))
 
 
 def is_kind(rows: pa.Table, *kinds: str) -> np.ndarray:

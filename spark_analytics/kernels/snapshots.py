@@ -9,18 +9,21 @@ from dep2p.spark_analytics.kernels.backlogs import newest_backlogs
 from dep2p.spark_analytics.kernels.partials import (
     COUNT,
     Tables,
+    among,
     bucket_of,
     grouped,
     lowest,
     mixed,
     numbers,
     only,
+    where,
     with_columns,
 )
 from dep2p.spark_analytics.kernels.restated import is_restated
 from dep2p.spark_analytics.kernels.scope import PassScope, is_kind, of_kinds
 from dep2p.spark_analytics.kernels.stages import SilverSplit
 from dep2p.spark_analytics.kernels.traffic import with_reason
+from dep2p.traces.schema import ROUTER
 
 MESHES_MAX = 64
 """Snapshots of one node's meshes that are compared with its events."""
@@ -29,12 +32,15 @@ _RTT_US_MAX = 3_600_000_000
 _TRIPS_OF_A_READING = 6
 """Four exchanges, and the opening of their stream."""
 _LATE_US = 1_000_000
+FAR_US = 250_000
+"""A round trip of this length may be that of a slow link."""
 _DEPTH_MAX = 1 << 48
 
 
 def map_snapshots(split: SilverSplit, scope: PassScope) -> Tables:
     """Aggregate the part ``node``, and addresses. Scores are in thousandths, so that their sums are exact."""
-    rows = scope.read(split, "node", "reason count peers scores depths rtts sample error_us duration_us")
+    rows = scope.read(split, "node", "reason count peers scores depths rtts sample error_us duration_us name")
+    listed = of_kinds(rows, "depths")
     scores, rtts, depths = (scope.selected(_items(rows, name)) for name in ("scores", "rtts", "depths"))
     scores = scores.filter(np.abs(numbers(scores, "score")) <= _SCORE_MAX)
     milli = np.rint(numbers(scores, "score") * 1000).astype(np.int64)
@@ -51,8 +57,20 @@ def map_snapshots(split: SilverSplit, scope: PassScope) -> Tables:
         "score_levels": grouped(scores, "bucket level", readings=COUNT),
         "link_scores": grouped(scores, "peer node_id", readings=COUNT, milli=("sum", "milli"), lowest=("min", "score")),
         "round_trips": grouped(rtts, "peer rtt_us", readings=COUNT),
-        "link_readings": _link_readings(scope.selected(of_kinds(rows, "clock"))),
-        "depths": grouped(depths, "node_id name bucket", items=("max", "items"), bytes=("max", "bytes")),
+        **_probes(scope.in_minutes(scope.selected(of_kinds(rows, "clock")))),
+        "depths": grouped(
+            scope.in_minutes(depths),
+            "node_id name bucket minute",
+            items=("max", "items"),
+            bytes=("max", "bytes"),
+            last_t=("max", "t"),
+        ),
+        "last_snapshots": grouped(
+            scope.selected(where(listed, listed["reason"].is_null().to_numpy())), "node_id", last_t=("max", "t")
+        ),
+        "routers": grouped(
+            where(listed, among(listed, "reason", [ROUTER])).select(["name", "node_id"]).drop_null(), "name node_id"
+        ),
         "backlogs": newest_backlogs(split, scope, rows),
         "mesh_snapshots": _meshes(scope.selected(of_kinds(rows, "mesh"))),
         "samples": grouped(with_columns(starts, share=starts["sample"].fill_null(1.0)), "share node_id"),
@@ -60,24 +78,39 @@ def map_snapshots(split: SilverSplit, scope: PassScope) -> Tables:
     }
 
 
-def _link_readings(rows: pa.Table) -> pa.Table:
-    """Count the clock readings of each pair, and those that took far longer than their quickest round trip explains."""
+def _probes(rows: pa.Table) -> Tables:
+    """Count the clock readings of each pair, and by step those that may be slow.
+
+    A reading is ``late`` if it took far longer than its quickest round trip explains.
+    """
     rows = rows.filter(rows["duration_us"].is_valid())
     trip_us = 2 * numbers(rows, "error_us")
     extra_us = numbers(rows, "duration_us") - _TRIPS_OF_A_READING * trip_us
     is_late = extra_us >= _LATE_US
     late_t = only(is_late, rows["t"])
-    return grouped(
-        rows,
-        "node_id peer_id",
-        readings=COUNT,
-        late=("sum", is_late),
-        longest_us=("max", extra_us),
-        first_t=("min", late_t),
-        last_t=("max", late_t),
-        trip_min_us=("min", trip_us),
-        trip_max_us=("max", trip_us),
-    )
+    rows = with_columns(rows, is_late=is_late, extra_us=extra_us, trip_us=trip_us)
+    return {
+        "link_readings": grouped(
+            rows,
+            "node_id peer_id",
+            readings=COUNT,
+            late=("sum", is_late),
+            longest_us=("max", extra_us),
+            first_t=("min", late_t),
+            last_t=("max", late_t),
+            trip_min_us=("min", trip_us),
+            trip_max_us=("max", trip_us),
+        ),
+        "slow_readings": grouped(
+            where(rows, is_late | (trip_us >= FAR_US)),
+            "node_id peer_id is_late bucket minute",
+            late=COUNT,
+            longest_us=("max", "extra_us"),
+            trip_us=("max", "trip_us"),
+            first_t=("min", "t"),
+            last_t=("max", "t"),
+        ),
+    }
 
 
 def _up_to(rows: pa.Table, name: str, high: int) -> pa.Table:

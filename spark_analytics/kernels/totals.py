@@ -9,6 +9,7 @@ import pyarrow as pa
 from dep2p.spark_analytics.kernels.carry import CARRIED
 from dep2p.spark_analytics.kernels.exchange import read_tables, write_tables
 from dep2p.spark_analytics.kernels.partials import Tables, merged, numbers, remerged, with_columns
+from dep2p.spark_analytics.kernels.scope import aged
 
 STEP = "step"
 """The table that holds the ``bucket_us`` of stored results."""
@@ -26,10 +27,15 @@ def write_total(merge: Merge, directory: str, files: Sequence[str]) -> str:
     return name
 
 
-def merged_periods(bucket_us: int, rows_max: int, results: Iterable[Tables]) -> Tables:
+def merged_periods(bucket_us: int, recent_minute: int, rows_max: int, results: Iterable[Tables]) -> Tables:
     """Merge the results of periods, in steps of this length."""
-    tables = merged((named for each in results for named in _in_steps(each, bucket_us).items()), rows_max)
+    named = (named for each in results for named in _in_steps(each, bucket_us).items())
+    tables = merged(((name, _aged(rows, recent_minute)) for name, rows in named), rows_max)
     return tables | {STEP: pa.table({"us": [bucket_us]})}
+
+
+def _aged(rows: pa.Table, recent_minute: int) -> pa.Table:
+    return remerged(aged(rows, recent_minute), rows) if "minute" in rows.column_names and len(rows) else rows
 
 
 def _in_steps(stored: Tables, bucket_us: int) -> Tables:

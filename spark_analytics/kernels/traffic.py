@@ -73,7 +73,7 @@ def map_messages(split: SilverSplit, scope: PassScope) -> Tables:
     rows = scope.selected(every)
     # With the kind as a key an event costs three aggregates; the many columns are made of the few groups.
     links = grouped(rows, "node_id peer_id topic_id k", n=COUNT, bytes=("sum", "size"), t=("max", "t"))
-    steps = grouped(rows, "bucket k", n=COUNT)
+    steps = grouped(rows, "bucket k", n=COUNT, bytes=("sum", "size"))
 
     def total(groups: pa.Table, kind: str, column: str = "n") -> tuple[str, object]:
         return "sum", only(is_kind(groups, kind), groups[column])
@@ -101,7 +101,10 @@ def map_messages(split: SilverSplit, scope: PassScope) -> Tables:
             last_t=("max", "t"),
         ),
         "activity": grouped(
-            steps, "bucket", **{kind: total(steps, kind) for kind in ("publish", "deliver", "duplicate", "reject")}
+            steps,
+            "bucket",
+            **{kind: total(steps, kind) for kind in ("publish", "deliver", "duplicate", "reject")},
+            **{f"{kind}_bytes": total(steps, kind, "bytes") for kind in ("deliver", "duplicate")},
         ),
         "rejects": grouped(rejects, "node_id peer_id topic_id reason", rejects=COUNT),
         "validation": grouped(checked, "topic_id time_us", messages=COUNT),
@@ -148,6 +151,7 @@ def map_rpcs(split: SilverSplit, scope: PassScope) -> Tables:
     drops = with_reason(of_kinds(rows, "drop_rpc"))
     return found | {
         "rpcs": grouped(rows, "node_id peer_id k", rpcs=COUNT, **sums(counted)),
+        "rpc_steps": grouped(rows, "bucket k", **sums("control_bytes ihave iwant idontwant grafts prunes")),
         "gossip": grouped(
             where(rows, gossips),
             "node_id peer_id k",

@@ -1,4 +1,4 @@
-"""What each worker of a queue or a service has done, and the batches of jobs."""
+"""The jobs that workers hold, and the batches of jobs."""
 
 import numpy as np
 import pyarrow as pa
@@ -13,64 +13,28 @@ from dep2p.spark_analytics.kernels.partials import (
     lowest,
     mixed,
     numbers,
-    only,
     where,
     with_columns,
 )
 
-CHANNEL = "namespace queue channel"
-LOG_UNIT = 1_000
-"""Logarithms are stored in thousandths, so that their sums are exact."""
+CHANNEL = "namespace queue channel broker_id"
+"""Two members may each have a queue of the same name."""
 SLOWEST_JOBS = 3
-_FAILURES = ("requeued", "timed_out", "rejected")
 HUNG_US = 300_000_000
 """No job counts as hung before its worker has held it for so long."""
-_FLOOR_US = 1_000
-"""Shorter jobs count as this long: their results come in batches, which hide their times."""
 
 
-def map_workers(queued: pa.Table, requests: pa.Table) -> Tables:
-    """Return ``worker_steps``, ``late_releases``, ``batches`` and ``batch_jobs``. A broker's peer is the worker."""
-    jobs = where(queued, (numbers(queued, "peer_id") != 0) & among(queued, "state", ["finished", *_FAILURES]))
-    is_own = pc.starts_with(requests["name"], "$dep2p/").to_numpy()
-    calls = where(requests, among(requests, "side", ["in"]) & ~is_own)
-    steps = [
-        _steps(
-            with_columns(jobs, node_id=jobs["peer_id"], name=pa.repeat("", len(jobs))),
-            among(jobs, "state", ["finished"]),
-            jobs["service_us"],
-        ),
-        _steps(calls, among(calls, "outcome", ["ok"]), calls["duration_us"]),
-    ]
+def map_workers(queued: pa.Table) -> Tables:
+    """Return ``late_releases``, ``batches`` and ``batch_jobs``. A broker's peer is the worker."""
     is_late = (numbers(queued, "peer_id") != 0) & (numbers(queued, "duration_us") > HUNG_US)
     released = where(queued, is_late & among(queued, "state", ["released"]))
     since_t = numbers(released, "t") - numbers(released, "duration_us")
     return {
-        "worker_steps": pa.concat_tables(steps),
         "late_releases": grouped(
             released, f"{CHANNEL} peer_id bucket", jobs=COUNT, since_t=("min", since_t), last_t=("max", "t")
         ),
         **_batches(where(queued, ~among(queued, "name", [""]))),
     }
-
-
-def _steps(rows: pa.Table, is_done: np.ndarray, service_us: pa.ChunkedArray) -> pa.Table:
-    """Sum up by worker and step. ``is_exact`` is false for times that include the wait among prefetched jobs."""
-    us = pc.coalesce(service_us, rows["duration_us"]).fill_null(0).to_numpy()
-    log = np.rint(np.log(np.maximum(us, _FLOOR_US)) * LOG_UNIT).astype(np.int64) * is_done
-    return grouped(
-        with_columns(rows, channel=rows["channel"].fill_null(""), is_exact=service_us.is_valid()),
-        f"{CHANNEL} name node_id is_exact bucket",
-        finished=("sum", is_done),
-        failed=("sum", ~is_done),
-        log_sum=("sum", log),
-        log_squares=("sum", log * log),
-        longest_us=("max", us * is_done),
-        held_us=("max", numbers(rows, "duration_us") * is_done),
-        finished_t=("max", only(is_done, rows["t"])),
-        first_failed_t=("min", only(~is_done, rows["t"])),
-        failed_t=("max", only(~is_done, rows["t"])),
-    )
 
 
 def _batches(rows: pa.Table) -> Tables:

@@ -95,11 +95,17 @@ class DeliveryFigures(TypedDict):
 
 
 class QueueFigures(TypedDict):
-    """One channel of a queue."""
+    """One channel of a queue at its broker; ``channel`` is empty if none has handed out a message.
+
+    ``messages`` counts those that have an event in the channel. ``waiting``: published, and not ended there.
+    """
 
     namespace: str
     queue: str
     channel: str
+    broker: str
+    published: int
+    waiting: int
     messages: int
     finished: int
     redelivered: int

@@ -26,12 +26,13 @@ from dep2p.spark_analytics.metrics.figures import (
     RpcFigures,
     TopicFigures,
 )
-from dep2p.spark_analytics.metrics.workers import batch_figures, worker_figures
+from dep2p.spark_analytics.metrics.workers import batch_figures, channel_counts, worker_figures
 
 LISTED_MAX = 100
 """Depths, round trips, workers, batches and backlogs in the summary; the tables have all."""
 SCHEMA = 1
 """Version of the JSON that `summary` gives."""
+_CHANNEL = ["namespace", "queue", "channel", "broker"]
 _Columns = dict[str, np.ndarray]
 
 
@@ -228,7 +229,7 @@ def app_figures(found: Analysis) -> AppFigures:
     waiting = tables["backlogs"][tables["backlogs"]["state"] != "dying"]  # its count is that of its deaths
     rest: AppFigures = {
         "queues": _queue_figures(found),
-        "workers": worker_figures(tables["worker_steps"], LISTED_MAX),
+        "workers": worker_figures(tables["work"], LISTED_MAX),
         "batches": batch_figures(tables["batches"], tables["batch_jobs"], LISTED_MAX),
         "backlogs": [
             BacklogFigures(
@@ -289,20 +290,24 @@ def _delivery_figures(found: Analysis) -> DeliveryFigures | None:
 
 def _queue_figures(found: Analysis) -> list[QueueFigures]:
     tables = found.tables
-    violations = {
-        (row.namespace, row.queue, row.channel): row for row in tables["order_violations"].itertuples(index=False)
-    }
-    times = tables["queue_times"]
+    if not len(tables["queue_steps"]):
+        return []
+    violations = tables["order_violations"].set_index(_CHANNEL)["violations"].to_dict()
+    times = dict(iter(tables["queue_times"].groupby([*_CHANNEL, "what"])))
+    rows = channel_counts(tables, found.last_t).merge(tables["queues"], "left", on=_CHANNEL).fillna(0)
+    rows = rows.astype(dict.fromkeys(tables["queues"].columns.drop(_CHANNEL), "int64"))
     figures: list[QueueFigures] = []
-    for row in tables["queues"].itertuples(index=False):
-        key = (row.namespace, row.queue, row.channel)
-        mine = times[(times["namespace"] == key[0]) & (times["queue"] == key[1]) & (times["channel"] == key[2])]
-        wrong = violations.get(key)
+    for row in rows.itertuples(index=False):
+        key = (row.namespace, row.queue, row.channel, row.broker)
+        wait, service = (times.get((*key, what), {}) for what in ("wait", "service"))
         figures.append(
             QueueFigures(
                 namespace=row.namespace,
                 queue=row.queue,
                 channel=row.channel,
+                broker=row.broker,
+                published=row.published,
+                waiting=row.waiting,
                 messages=row.messages,
                 finished=row.finished,
                 redelivered=row.redelivered,
@@ -313,9 +318,9 @@ def _queue_figures(found: Analysis) -> list[QueueFigures]:
                 expired=row.expired,
                 rejected=row.rejected,
                 redelivered_share=ratio(row.redelivered, row.messages),
-                wait_ms=histogram(mine[mine["what"] == "wait"], "time_us", "messages"),
-                service_ms=histogram(mine[mine["what"] == "service"], "time_us", "messages"),
-                order_violations=int(wrong.violations) if wrong is not None else 0,
+                wait_ms=histogram(wait, "time_us", "messages"),
+                service_ms=histogram(service, "time_us", "messages"),
+                order_violations=int(violations.get(key, 0)),
             )
         )
     return figures

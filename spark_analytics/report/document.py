@@ -28,18 +28,20 @@ code{font-size:12.5px;color:var(--soft);overflow-wrap:anywhere}
 .legend i{display:inline-block;width:10px;height:10px;border-radius:2px;margin-right:5px}
 .answer{font-size:17px;margin:0 0 14px;padding:10px 14px;background:var(--card);border-left:4px solid #2a9d6f}
 .answer.is-bad{border-color:var(--bad)}.answer.is-look{border-color:var(--look)}
+.answer.is-past{border-color:var(--note)}
 svg .grid{stroke:var(--line);stroke-width:1}svg .axis,svg .frame{stroke:var(--soft);fill:none}
 svg text{fill:var(--soft);font:11px system-ui,sans-serif}svg .label{font-size:12px}svg .small{font-size:10px}
 svg .mark{stroke:var(--bad);stroke-dasharray:3 3}footer{margin-top:40px;color:var(--soft);font-size:13px}
 h1,h2,p{overflow-wrap:anywhere}a{color:var(--note)}nav{margin:14px 0 0}
 nav a,.links a,.legend span{display:inline-block;margin-right:12px}.findings td:nth-child(2){white-space:nowrap}
-.findings td:nth-child(4){width:28%}svg .row{fill:transparent}svg .row:hover{stroke:var(--ink)}
+.findings td:nth-child(4){white-space:nowrap}.findings td:nth-child(5){width:22%}
+svg .row{fill:transparent}svg .row:hover{stroke:var(--ink)}
 figure:has(svg.tall){grid-row:span 2}
 .detail{display:none}.detail:target{display:block;min-height:100vh}
 @media(min-width:1900px){body{max-width:1840px}}
 @media(max-width:600px){body{padding:12px}figure{padding:8px}svg text,svg .label{font-size:13px}
 .findings tr{display:block;padding:6px 0;border-bottom:1px solid var(--line)}
-.findings td{display:inline;border:0;padding:0 6px 0 0}.findings tr:first-child,.findings td:nth-child(4){display:none}}
+.findings td{display:inline;border:0;padding:0 6px 0 0}.findings tr:first-child,.findings td:nth-child(5){display:none}}
 @media print{body{padding:0;font-size:12px;print-color-adjust:exact}nav,#pages,.links{display:none}
 .grid2{grid-template-columns:1fr 1fr}figure,tr{break-inside:avoid}h2,h3{break-after:avoid}
 table,code{font-size:9px}th,td{padding:3px}td.n,th.n{white-space:normal}td:first-child{overflow-wrap:anywhere}

@@ -9,9 +9,10 @@ from dep2p.spark_analytics.durations import duration_text, ms_text
 from dep2p.spark_analytics.findings.dropped_events import count_doubtful
 from dep2p.spark_analytics.findings.model import Finding, clock_time
 from dep2p.spark_analytics.findings.row_bound import cut_warning
+from dep2p.spark_analytics.kernels.work import OK
 from dep2p.spark_analytics.metrics.analysis import Analysis
 from dep2p.spark_analytics.metrics.figures import Figures
-from dep2p.spark_analytics.report import sections, tables
+from dep2p.spark_analytics.report import sections, tables, timelines
 from dep2p.spark_analytics.report.details import DetailPages
 from dep2p.spark_analytics.report.document import document, grid
 from dep2p.spark_analytics.report.query_cards import query_cards
@@ -47,12 +48,20 @@ def page(
     found = replace(found, marks=sorted(marks))
     pages = DetailPages(found, figures, findings)
     parts = (
-        ("findings", "Findings", listed(findings, pages.anchors)),
+        ("now", "Wrong now", listed([item for item in findings if item.is_current], pages.anchors)),
+        ("past", "What has passed", listed(_passed(findings), pages.anchors)),
+        ("notes", "Notes", listed([item for item in findings if item.level == "note"], pages.anchors)),
         ("waiting", "What waits", tables.backlogs(found, figures)),
         ("queries", "Queries", grid(query_cards(found))),
-        ("timeline", "Timeline", grid(sections.timeline(found) + sections.losses(found))),
+        ("timeline", "Timeline", grid(timelines.of_work(found) + sections.timeline(found) + sections.losses(found))),
         ("spread", "How messages spread", grid(sections.propagation(found, figures))),
-        ("mesh", "Mesh", grid(sections.meshes(found))),
+        (
+            "mesh",
+            "Mesh",
+            grid(sections.meshes(found) + timelines.of_router(found)) + tables.routers(found)
+            if figures["topics"] or figures["mesh"]
+            else "",
+        ),
         ("apps", "Apps", grid(sections.apps(found))),
         ("load", "Load", grid(sections.load(found))),
         ("numbers", "Numbers", "".join(tables.all_tables(found, figures))),
@@ -63,7 +72,7 @@ def page(
     body = [
         f"<h1>{escape(title)}</h1><p class=sub>{escape(sub)}</p>",
         _answer(found, figures, findings),
-        _tiles(figures),
+        _tiles(found, figures),
         "<nav>" + "".join(f"<a href=#{anchor}>{anchor}</a>" for anchor, _, _ in shown) + "</nav>",
         *(f"<h2 id={anchor}>{heading}</h2>{content}" for anchor, heading, content in shown),
         "<footer>The numbers behind the plots: <code>tables/*.parquet</code>, "
@@ -74,12 +83,37 @@ def page(
 
 
 def _answer(found: Analysis, figures: Figures, findings: Sequence[Finding]) -> str:
-    """Say first whether messages arrived, and name the worst finding."""
-    expected, reached = _delivered(figures)
-    messages = sum(topic["messages"] for topic in figures["topics"])
+    """Say first what is wrong now, then what has passed, and whether messages arrived."""
+    current, passed = [item for item in findings if item.is_current], _passed(findings)
+    notes = len(findings) - len(current) - len(passed)
+    if current:
+        head, rest = "Wrong now:", f"{current[0].text}." + f" {len(current) - 1:,} more below." * (len(current) > 1)
+    elif passed:
+        head, rest = "Nothing is wrong now.", ""
+    else:
+        head = "No fault was found."
+        rest = f"No warning, and {notes:,} note{'s' * (notes > 1)} below." if notes else "No finding."
+    if passed:
+        rest += f" {len(passed):,} {'findings have' if len(passed) > 1 else 'finding has'} passed" + (
+            "." if current else f": {passed[0].text}."
+        )
     if warning := cut_warning(found):
         head = f"{warning}."
-    elif reached < expected:
+    level = f" is-{current[0].level}" if current else " is-past" * bool(passed)
+    totals = f"<br>{escape(text)}" if (text := _totals(found, figures, findings)) else ""
+    return f'<p class="answer{level}"><b>{escape(head)}</b> {escape(rest)}{totals}</p>'
+
+
+def _passed(findings: Sequence[Finding]) -> list[Finding]:
+    return [item for item in findings if item.level != "note" and not item.is_current]
+
+
+def _totals(found: Analysis, figures: Figures, findings: Sequence[Finding]) -> str:
+    expected, reached = _delivered(figures)
+    messages = sum(topic["messages"] for topic in figures["topics"])
+    if cut_warning(found):
+        return ""
+    if reached < expected:
         head = f"{expected - reached:,} of {expected:,} deliveries are missing."
         if doubtful := count_doubtful(found):
             head += f" Up to {doubtful:,} of them may have arrived, since their nodes dropped trace events."
@@ -91,27 +125,15 @@ def _answer(found: Analysis, figures: Figures, findings: Sequence[Finding]) -> s
             "Loss and latency need the traces of a publisher and a subscriber."
         )
     else:
-        head = (
-            "No traced node was expected to receive a published message."
-            if messages
-            else "The trace contains no topic messages."
-        )
+        head = "No traced node was expected to receive a published message." * bool(messages)
     if unknown := sum(topic["unknown_deliveries"] for topic in figures["topics"]):
         hidden = f"Holes in the trace leave {unknown:,} {'more' if expected else 'deliveries'} unknown."
-        head = f"{head} {hidden}" if expected or warning else hidden
+        head = f"{head} {hidden}" if expected else hidden
     if unhandled := figures["unhandled_messages"]:
         head = f"{unhandled:,} reliable message{'s are' if unhandled > 1 else ' is'} not handled yet. {head}"
     elif any(item.kind == "unacknowledged" for item in findings):
         head = f"Reliable messages are not being acknowledged. {head}"
-    alarms = [item for item in findings if item.level != "note"]
-    if alarms:
-        rest = f"{len(alarms):,} finding{'s' * (len(alarms) > 1)}, first: {alarms[0].text}."
-    elif findings:
-        rest = f"No warning, and {len(findings):,} note{'s' * (len(findings) > 1)} below."
-    else:
-        rest = "No finding."
-    level = f" is-{alarms[0].level}" if alarms else ""
-    return f'<p class="answer{level}"><b>{escape(head)}</b> {escape(rest)}</p>'
+    return head.strip()
 
 
 def _delivered(figures: Figures) -> tuple[int, int]:
@@ -132,7 +154,7 @@ def _input(figures: Figures) -> str:
     ) + (unknown and f"<p>This trace does not show</p><ul>{unknown}</ul>")
 
 
-def _tiles(figures: Figures) -> str:
+def _tiles(found: Analysis, figures: Figures) -> str:
     topics = figures["topics"]
     expected, reached = _delivered(figures)
     deliveries = sum(topic["deliveries"] for topic in topics)
@@ -170,6 +192,17 @@ def _tiles(figures: Figures) -> str:
         tiles.append((f"{figures['unhandled_messages']:,}", "not handled yet"))
     if waits_ms := [topic["longest_wait_ms"] for topic in topics if topic["longest_wait_ms"]]:
         tiles.append((ms_text(max(waits_ms)), "longest wait for an absent member or program"))
+    if not topics:
+        del tiles[1]
+    work = found.tables["work"]
+    calls = work[work["kind"].isin(["request", "stream", "file"]) & (work["side"] == "out")]
+    if len(calls):
+        failed = calls.loc[calls["outcome"] != OK, "calls"].sum()
+        tiles.append((f"{failed:,}", f"of {calls['calls'].sum():,} requests and streams failed"))
+    if figures["queues"]:
+        tiles += [
+            (f"{sum(queue[name] for queue in figures['queues']):,}", f"jobs {name}") for name in ("finished", "waiting")
+        ]
     tiles = [tile for tile in tiles if tile[0] != "–"]
     cells = "".join(f"<div class=tile><b>{escape(value)}</b><span>{escape(name)}</span></div>" for value, name in tiles)
     return f"<div class=tiles>{cells}</div>"
@@ -198,16 +231,24 @@ def _finding_table(findings: Sequence[Finding], anchors: Mapping[str, str]) -> s
         text = escape(item.kind)
         return f"<a href=#{anchors[item.subject]}>{text}</a>" if item.subject in anchors else text
 
+    def when(item: Finding) -> str:
+        ends = (("from" if item.until_us else "since", item.at_us), ("until", item.until_us))
+        return "<br>".join(f"{word} {clock_time(t)[5:-2]}" for word, t in ends if t)
+
     rows = "".join(
         f"<tr><td class={item.level}>{item.level}</td><td>{kind(item)}</td><td>{escape(item.text)}</td>"
+        f"<td>{when(item)}</td>"
         f"<td><code>{escape(_evidence(item.evidence))}</code></td></tr>"
         for item in findings
     )
-    return f"<div class=wide><table class=findings><tr><th><th>what<th>finding<th>evidence</tr>{rows}</table></div>"
+    heads = "<tr><th><th>what<th>finding<th>when, UTC<th>evidence</tr>"
+    return f"<div class=wide><table class=findings>{heads}{rows}</table></div>"
 
 
 def _fact(name: str, value: object) -> str:
     what, _, unit = name.rpartition("_")
+    if isinstance(value, int | float) and name in ("noticed_us", "last_t"):
+        return f"{what}={clock_time(value)}"
     if isinstance(value, int | float) and unit in _UNITS_S:
         return f"{what or 'duration'}={duration_text(value * _UNITS_S[unit])}"
     return f"{name}={value:.6g}" if isinstance(value, float) else f"{name}={value}"

@@ -53,27 +53,27 @@ def seconds_at(found: Analysis, bucket: float) -> float:
     return (bucket * found.bucket_us - found.first_t) / 1e6
 
 
+def rates(found: Analysis, counts: dict[str, pd.Series], unit: str = "per second") -> str:
+    """Plot counts by step as rates; "" without any."""
+    buckets, per_s = range(found.first_t // found.bucket_us, found.last_t // found.bucket_us + 2), 1e6 / found.bucket_us
+    lines = [
+        Series(name, [(seconds_at(found, at), per_s * float(values.get(at, 0))) for at in buckets], steps=True)
+        for name, values in counts.items()
+    ]
+    return svg.plot(lines, svg.Axes("UTC", unit, x_text=time_axis(found)))
+
+
 def timeline(found: Analysis) -> list[tuple[str, str, str]]:
     """The plots that say when something happened: the traffic, and beside it the losses."""
     activity, coverage = found.tables["activity"].set_index("bucket"), found.tables["node_coverage"]
     missing = (coverage["eligible"] - coverage["reached"]).groupby(coverage["bucket"]).sum()
     traffic = {"published": activity["publish"], "delivered": activity["deliver"], "rejected": activity["reject"]}
     lost = {"deliveries missing": missing, "RPCs dropped": found.tables["drops"].groupby("bucket")["drops"].sum()}
-    buckets = range(found.first_t // found.bucket_us, found.last_t // found.bucket_us + 2)
-
-    def rates(counts: dict[str, pd.Series]) -> str:
-        per_s = 1e6 / found.bucket_us
-        lines = [
-            Series(name, [(seconds_at(found, at), per_s * float(values.get(at, 0))) for at in buckets], steps=True)
-            for name, values in counts.items()
-        ]
-        return svg.plot(lines, svg.Axes("UTC", "per second", x_text=time_axis(found)))
-
     traffic, lost = ({name: values for name, values in each.items() if values.any()} for each in (traffic, lost))
-    cards = [("Traffic", ", ".join(traffic), rates(traffic))]
+    cards = [("Traffic", ", ".join(traffic), rates(found, traffic))]
     if traffic and not lost:
-        return [*cards, ("Losses", "no delivery is missing", rates({"deliveries missing": missing}))]
-    return [*cards, ("Losses", ", ".join(lost), rates(lost))]
+        return [*cards, ("Losses", "no delivery is missing", rates(found, {"deliveries missing": missing}))]
+    return [*cards, ("Losses", ", ".join(lost), rates(found, lost))]
 
 
 def propagation(found: Analysis, figures: Figures) -> list[tuple[str, str, str]]:

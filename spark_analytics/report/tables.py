@@ -8,11 +8,12 @@ from dep2p.spark_analytics.findings.model import clock_time
 from dep2p.spark_analytics.metrics.analysis import Analysis
 from dep2p.spark_analytics.metrics.figures import Figures, SlowJobFigures
 from dep2p.spark_analytics.metrics.message_ids import printed_id
-from dep2p.spark_analytics.metrics.workers import WORK
+from dep2p.spark_analytics.metrics.workers import worker_rows
 from dep2p.spark_analytics.report.document import html_table
 
 _ROWS: Final = 30
 _NODES: Final = 15
+_ROUTERS: Final = 4
 
 
 def all_tables(found: Analysis, figures: Figures) -> list[str]:
@@ -23,7 +24,7 @@ def all_tables(found: Analysis, figures: Figures) -> list[str]:
         _rpcs(figures),
         _reliable(found),
         _waits(figures),
-        _queues(figures),
+        _queues(found, figures),
         _workers(found, figures),
         _batches(found, figures),
         _sessions(figures),
@@ -66,6 +67,16 @@ def _topics(figures: Figures) -> str:
     latency = ("p50", "p90", "p99", "max")
     heads = ("topic", *counts, *latency, "hops", "dup/deliv.", "RMR", "by IWANT")
     return html_table("Topics", heads, rows, len(figures["topics"]))
+
+
+def routers(found: Analysis) -> str:
+    """The HTML of the routers' parameters: a column for each set of them, the most common first."""
+    sets = found.tables["routers"].groupby("name")["node"].agg(list)
+    sets = sorted(sets.items(), key=lambda item: -len(item[1]))[:_ROUTERS]
+    values = [dict(word.partition("=")[::2] for word in text.split()) for text, _ in sets]
+    rows = [(name, *(each.get(name) for each in values)) for name in (values[0] if values else ())]
+    heads = ["value"] if len(sets) == 1 else [found.labels(nodes) for _, nodes in sets]
+    return html_table("Parameters of the router", ("name", *heads), rows)
 
 
 def _meshes(figures: Figures) -> str:
@@ -148,7 +159,7 @@ def _workers(found: Analysis, figures: Figures) -> str:
         for each in figures["workers"]
     ]
     heads = ("channel or service", "member", "finished", "failed", "typical time", "longest")
-    return html_table("Workers", heads, rows, found.tables["worker_steps"].groupby([*WORK, "node"]).ngroups)
+    return html_table("Workers", heads, rows, len(worker_rows(found.tables["work"]))) if rows else ""
 
 
 def _batches(found: Analysis, figures: Figures) -> str:
@@ -169,12 +180,13 @@ def _batches(found: Analysis, figures: Figures) -> str:
     return html_table("Batches", heads, rows, len(found.tables["batches"]))
 
 
-def _queues(figures: Figures) -> str:
+def _queues(found: Analysis, figures: Figures) -> str:
     if not figures["queues"]:
         return ""
     rows = [
         (
-            *(queue["queue"], queue["channel"], queue["messages"], queue["finished"]),
+            *(queue["queue"], queue["channel"] or None, found.label(queue["broker"])),
+            *(f"{count:,}" for count in (queue["published"], queue["waiting"], queue["finished"])),
             share_text(queue["redelivered_share"]),
             *(queue["dead"], queue["order_violations"]),
             ms_text((queue["wait_ms"] or {}).get("p50")),
@@ -182,7 +194,7 @@ def _queues(figures: Figures) -> str:
         )
         for queue in figures["queues"][:_ROWS]
     ]
-    counts = ("messages", "finished", "redelivered", "dead", "order violations")
+    counts = ("broker", "published", "waiting", "finished", "redelivered", "dead", "order violations")
     return html_table("Queues", ("queue", "channel", *counts, "wait p50", "service p50"), rows, len(figures["queues"]))
 
 

@@ -107,7 +107,7 @@ class StoredPeriods:
     def _with_totals(self, of_open_period: Tables) -> Tables:
         """Merge the results of the open period with those of all stored ones."""
         store, index, bucket_us = self._store, self._store.index, self._scope.bucket_us
-        merge = partial(merged_periods, bucket_us, index.rows_max)
+        merge = partial(merged_periods, bucket_us, self._scope.recent_minute, index.rows_max)
         total = partial(store.total, self._engine, merge)
         if index.bucket_us != bucket_us:  # a longer table has a longer step in its timeline
             index.bucket_us = bucket_us

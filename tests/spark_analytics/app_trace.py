@@ -62,7 +62,7 @@ def write_apps(directory: Path, seed: int) -> None:
 
 
 def write_held_work(directory: Path, node: str, peer: str) -> None:
-    """A batch with a finished, a held and a released job; a backlog; a reading of a clock."""
+    """A batch with a finished, a held and a released job; a backlog; readings of a clock; a pooled publish."""
     t, events = START_US + 1_000_000, list[TraceEvent]()
     for job, states in enumerate((["finished"], [], ["released"])):
         for step, state in enumerate(["handed_out", *states]):
@@ -74,6 +74,8 @@ def write_held_work(directory: Path, node: str, peer: str) -> None:
     events.append(schema.DepthsEvent(V, node, 0, t, [], reason=schema.BACKLOGS, count=1))
     events.append(schema.DepthsEvent(V, node, 0, t, [], reason="absent", duration_us=1, peer=peer, topic="t", count=2))
     events.append(schema.ClockEvent(V, node, 0, t, peer, 0, 500, duration_us=4_000))
+    events.append(schema.ClockEvent(V, node, 0, t + 1, peer, 0, 500, duration_us=2_000_000))
+    events.append(schema.HoldEvent(V, node, 0, t, b"pooled", "t", "pooled"))
     write_node(directory, node, events)
 
 

@@ -50,7 +50,7 @@ FAULTS = {
     "partition": Fault({"partition": FAR_SIDE}, FAR_SIDE, "partition", (" ".join(FAR_SIDE),)),
     "lasting-partition": Fault({"lasting-partition": ("elm", "ivy")}, ("elm", "ivy"), "partition", ("elm ivy",)),
     "no-mesh": _at("ivy", "no-mesh", "slow lossy no-mesh"),
-    "wrong-topic": _at("juniper", "typo", "delivery-unknown"),
+    "wrong-topic": _at("juniper", "typo", "unread-topic", "nwes news"),
     "slow-reader": _at("juniper", "reads-slowly", "slow-subscriber backlog"),
     "overrun-reader": _at("juniper", "reads-slowly", "slow-subscriber", **{"small-buffer": ("juniper",)}),
     "failing-handler": _at("dogwood", "orders-fail", "lost-messages discarded"),
@@ -73,7 +73,7 @@ FAULTS = {
     "junk": _at("cedar", "junk", "misbehaving", **{"rejects-junk": tuple(set(NAMES) - {"cedar"})}),
 }
 HEALTHY = Fault({}, (), "", ())
-NOT_NAMED = {"network-stall", "no-mesh", "wrong-topic", "slow-reader"}
+NOT_NAMED = {"network-stall", "no-mesh", "slow-reader"}
 """The faults whose cause a report does not name on every seed."""
 
 

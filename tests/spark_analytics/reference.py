@@ -297,14 +297,14 @@ class Reference:
 
     def queues(self) -> dict[tuple[str, str], Counter[str]]:
         published = {(e["queue"], e["msg"]): e["t"] for e in self.of["queue"] if e["state"] == "published"}
-        messages: dict[tuple[str, str, str], Events] = defaultdict(list)
+        messages: dict[tuple[str, ...], Events] = defaultdict(list)
         for e in self.of["queue"]:
             if "channel" in e:
-                messages[e["queue"], e["channel"], e["msg"]].append(e)
-        found: dict[tuple[str, str], Counter[str]] = defaultdict(Counter)
-        self.queue_times: Counter[tuple[str, str, str, int]] = Counter()
-        for (queue, channel, msg), changes in messages.items():
-            sums = found[queue, channel]
+                messages[e["node"], e["queue"], e["channel"], e["msg"]].append(e)
+        found: dict[tuple[str, ...], Counter[str]] = defaultdict(Counter)
+        self.queue_times: Counter[tuple[str, str, str, str, int]] = Counter()
+        for (broker, queue, channel, msg), changes in messages.items():
+            sums = found[queue, channel, broker]
             out = [e for e in changes if e["state"] == "handed_out"]
             done = [e for e in changes if e["state"] == "finished"]
             sums["messages"] += 1
@@ -316,19 +316,19 @@ class Reference:
                 sums[name] += sum(e["state"] == state for e in changes)
             there = published.get((queue, msg))
             waited = out[0]["duration_us"] if there is None else out[0]["t"] - there
-            self.queue_times[queue, channel, "wait", rounded(waited)] += 1
+            self.queue_times[queue, channel, broker, "wait", rounded(waited)] += 1
             if done:
-                self.queue_times[queue, channel, "service", rounded(done[-1]["t"] - out[-1]["t"])] += 1
+                self.queue_times[queue, channel, broker, "service", rounded(done[-1]["t"] - out[-1]["t"])] += 1
         seen: set[tuple[str, str, str]] = set()
-        highest: dict[tuple[str, str, str], int] = {}
+        highest: dict[tuple[str, ...], int] = {}
         for e in self.of["queue"]:
             if e["state"] != "handed_out" or "key" not in e:
                 continue
             if (e["queue"], e["channel"], e["msg"]) in seen:
                 continue
             seen.add((e["queue"], e["channel"], e["msg"]))
-            lane = (e["queue"], e["channel"], e["key"])
-            found[e["queue"], e["channel"]]["violations"] += e["position"] < highest.get(lane, -1)
+            lane = (e["queue"], e["channel"], e["node"], e["key"])
+            found[lane[:3]]["violations"] += e["position"] < highest.get(lane, -1)
             highest[lane] = max(highest.get(lane, -1), e["position"])
         return found
 

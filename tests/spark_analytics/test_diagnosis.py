@@ -76,7 +76,7 @@ def test_only_a_running_receiver_that_has_stopped_or_falls_behind_is_named(tmp_p
     assert "47 reliable messages for handler jobs" in found["hung"].text
     assert found["expiring"].evidence == {"waiting": 0, "senders": 1, "lost": 1}
     page = trace.report.html()
-    assert 'class="answer is-bad"><b>Reliable messages are not being acknowledged.' in page
+    assert 'class="answer is-bad"><b>Wrong now:' in page and "Reliable messages are not being acknowledged." in page
 
 
 def test_what_a_senders_ended_run_left_unfinished_is_not_held_against_the_receiver(tmp_path):
@@ -153,7 +153,8 @@ def test_failing_requests_are_about_the_caller_the_server_or_the_service(tmp_pat
     trace.call("patient", "pq", "search", "timeout")
     for caller in ("healthy", "patient"):
         trace.call(caller, "r", "quota", "rate_limited")
-    assert {each.subject: each.text for each in trace.findings(tmp_path, "failing-requests")} == {
+    found = trace.findings(tmp_path, "failing-requests")
+    assert {each.subject: each.text.replace(" since 2020-01-01 00:00:00.0", "") for each in found} == {
         "flooder": "60 of 60 requests from flooder failed: 60 for price with an exceeded rate limit at 3 members",
         "misspeller": "60 of 60 requests from misspeller failed: 60 for prcie with a missing handler at 3 members",
         "far": "60 of 60 requests from far failed: 60 for price with a timeout at 3 members",

@@ -119,6 +119,7 @@ def test_a_crowd_that_returns_in_a_later_round_has_lost_nothing(tmp_path):
 
 def test_rounds_do_not_carry_the_orders_of_a_crowd_that_never_returns(tmp_path, monkeypatch):
     _, report = report_of(tmp_path, power_cut(is_mended=False))
+    assert report.figures["topics"][0]["waiting_deliveries"] == 3 * (OWN_COPIES_MAX + 1)
     pooled, carried = Counter(), Counter()
 
     def counting(scope, end_us, rows):

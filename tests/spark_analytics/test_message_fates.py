@@ -86,7 +86,7 @@ def test_losses_at_a_pattern_repeats_and_nodes_without_realms(scene, tmp_path):
 
 def test_the_page_starts_with_the_answer_names_members_and_has_no_empty_card(scene):
     page = scene["report"].html()
-    answer = page.partition('<p class="answer is-bad">')[2].partition("</p>")[0]
+    answer = page.partition('<p class="answer is-past">')[2].partition("</p>")[0]
     assert "3 of 12 deliveries are missing" in answer and "at &lt;bob&gt; dropped 3" in answer and "<bob>" not in page
     assert "</p></figure>" not in page and "Rejected" not in page
     assert len(re.findall(r'<line class="mark" x1="([\d.]+)"', page)) > 3

@@ -217,13 +217,13 @@ def test_arrival_and_reordering(case: Case) -> None:
 def test_queues(case: Case) -> None:
     truth = case.truth.queues()
     names = ("messages", "finished", "redelivered", "hand_outs", "timeouts", "requeues", "dead")
-    for row in rows(case.found.tables["queues"], "queue", "channel", *names):
-        assert dict(zip(names, row[2:], strict=True)) == {name: truth[row[:2]][name] for name in names}
-    assert len(case.found.tables["queues"]) == len(truth) == 4
-    found = rows(case.found.tables["queue_times"], "queue", "channel", "what", "time_us", "messages")
-    assert Counter({row[:4]: row[4] for row in found}) == case.truth.queue_times
+    for row in rows(case.found.tables["queues"], "queue", "channel", "broker", *names):
+        assert dict(zip(names, row[3:], strict=True)) == {name: truth[row[:3]][name] for name in names}
+    assert len(case.found.tables["queues"]) == len(truth) == 8
+    found = rows(case.found.tables["queue_times"], "queue", "channel", "broker", "what", "time_us", "messages")
+    assert Counter({row[:5]: row[5] for row in found}) == case.truth.queue_times
     for queue in case.figures["queues"]:
-        assert queue["order_violations"] == truth[queue["queue"], queue["channel"]]["violations"] > 0
+        assert queue["order_violations"] == truth[queue["queue"], queue["channel"], queue["broker"]]["violations"] > 0
 
 
 def test_requests_sessions_and_scores(case: Case) -> None:

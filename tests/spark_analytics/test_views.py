@@ -103,7 +103,8 @@ def test_plain_sql_gives_the_figures_of_the_report(session, mixed):
     queued = session.table("queue_messages").where("channel IS NOT NULL").collect()
     assert len(report.tables["queues"]) > 3
     for channel in report.tables["queues"].itertuples():
-        rows = [row for row in queued if (row.queue, row.channel) == (channel.queue, channel.channel)]
+        key = channel.queue, channel.channel, channel.broker
+        rows = [row for row in queued if (row.queue, row.channel, row.node) == key]
         assert (len(rows), sum(row.attempts for row in rows)) == (channel.messages, channel.hand_outs)
         assert sum(row.state == "finished" for row in rows) == channel.finished
         assert sum(row.timeouts for row in rows) == channel.timeouts
