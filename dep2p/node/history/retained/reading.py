@@ -164,7 +164,7 @@ class RetainedSubscription(Subscription):
             try:
                 began_s = trio.current_time()
                 await self._read_all(await self._describe_while_reading_own())
-                if self._is_confirmed and self._withdraw_unstored(began_s):
+                if self._is_confirmed and await self._withdraw_unstored(began_s):
                     await self._read_all(await self._describe())
                 self._remove_withdrawn()
             except Dep2pError as error:
@@ -191,9 +191,9 @@ class RetainedSubscription(Subscription):
         if count:
             self._put_notice(HistoryGap(count, _REVOKED))
 
-    def _withdraw_unstored(self, read_s: float) -> bool:
+    async def _withdraw_unstored(self, read_s: float) -> bool:
         """Forget the live versions whose writes have failed. Return whether there were any."""
-        lost = [topic for topic in self._unstored.take_lost(read_s) if topic in self._versions]
+        lost = [topic for topic in await self._unstored.take_lost(read_s) if topic in self._versions]
         for topic in lost:
             self._withdraw(topic)
         if lost:
@@ -240,6 +240,8 @@ class RetainedSubscription(Subscription):
         return described[0]
 
     async def _read_all(self, copies: DescribedCopies) -> None:
+        if copies.is_confirmed:
+            self._unstored.note_keepers(copies.by_keeper)
         await self._read_changes(copies.by_keeper)
         self._is_caught_up = True
         self._report(is_confirmed=copies.is_confirmed and not self._awaiting_key)

@@ -1,5 +1,6 @@
 """A view ends with what the keepers have, also after a write that has only reached the subscribers."""
 
+import random
 from collections import deque
 from unittest.mock import Mock
 
@@ -7,11 +8,14 @@ import pytest
 import trio
 
 from dep2p import CaughtUp, TopicMessage
+from dep2p.base.limits import Limits
 from dep2p.client.models import FeedInterrupted
 from dep2p.client.subscription.retained_values import HeldValues
 from dep2p.gossipsub.headers import OwnHeader, message_headers
 from dep2p.node.history.retained.write_batches import WriteBatches
-from tests.node.history.retained.retained_setup import Chain
+from dep2p.testing import MemoryNetwork
+from tests.node.history.capture.capture_setup import isolate
+from tests.node.history.retained.retained_setup import Chain, kept
 
 
 async def write_without_commit(node, monkeypatch, values):
@@ -58,6 +62,49 @@ async def test_a_view_waits_for_an_absent_author_that_may_have_the_only_copy(aut
             async with chain.open("office", hub):
                 await trio.sleep(150)
                 assert dict(view) == {"tea": 1}
+
+
+async def set_behind_a_backlog(pictures_from, count, writer, view):
+    """Set a price whose live message is far ahead of its stored copy."""
+    for number in range(count):
+        await pictures_from.publish(f"cam.{number}", random.Random(number).randbytes(40_000), retain=True)
+    await writer.values("prices", int).set("tea", 2)
+    while view["tea"] != 2:
+        await anext(view.changes())
+
+
+async def test_a_view_keeps_a_value_that_a_leaf_on_a_thin_link_has_yet_to_hand_in(autojump_clock, tmp_path, caplog):
+    chain = Chain(tmp_path, MemoryNetwork(latency_s=0.3, bytes_per_s=8_000))
+    async with chain.open("office") as office:
+        await office.values("prices", int).set("tea", 1)
+        async with (
+            chain.open("shop", office, is_dialable=False, leaf=True) as shop,
+            office.values("prices", int).follow() as view,
+            shop.values("prices", int).follow(),
+        ):
+            await trio.sleep(60)
+            await set_behind_a_backlog(shop, 60, shop, view)
+            await trio.sleep(100)
+            assert (kept(office)["prices.tea"], view["tea"]) == (b"1", 2) and "takes them back" not in caplog.text
+
+
+async def test_a_view_keeps_a_value_that_only_an_absent_keeper_has(autojump_clock, tmp_path):
+    chain = Chain(tmp_path, MemoryNetwork(latency_s=0.1, bytes_per_s=50_000))
+    async with (
+        chain.open("relay", limits=Limits(retained_items_max=0)) as relay,
+        chain.open("office", relay) as office,
+        chain.open("a", relay, is_dialable=False) as a,
+        chain.open("b", relay, is_dialable=False) as b,
+        chain.open("laptop", office, leaf=True) as laptop,
+    ):
+        await trio.sleep(30)
+        await laptop.values("prices", int).set("tea", 1)
+        async with a.values("prices", int).follow() as view:
+            await trio.sleep(60)
+            await set_behind_a_backlog(office, 50, laptop, view)
+            isolate(chain.network, office, [relay, a, b, laptop])
+            await trio.sleep(300)
+            assert (kept(a)["prices.tea"], view["tea"], view.is_current) == (b"1", 2, True)
 
 
 @pytest.mark.parametrize("is_view", [False, True])
