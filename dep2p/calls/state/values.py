@@ -80,16 +80,22 @@ class SharedValues[T]:
 
     def _encoded(self, key: str, value: T) -> _EncodedValue:
         # In a body a Decimal is a JSON string, which a reader of floats would drop.
-        plain = msgspec.Raw(str(value)) if isinstance(value, Decimal) and value.is_finite() else value
-        encoded = _EncodedValue(topic_of(self.name, key), *encode_message(cast(Any, plain), None))
+        if isinstance(value, Decimal) and value.is_finite():
+            number, decoded = self._checked(key, msgspec.Raw(str(value)))
+            if not isinstance(decoded, Decimal) or decoded == value:  # pydantic reads a number through a float
+                return number
+        return self._checked(key, value)[0]
+
+    def _checked(self, key: str, value: object) -> tuple[_EncodedValue, object]:
+        """Return a value's encoding, and what a view makes of it."""
+        encoded = _EncodedValue(topic_of(self.name, key), *encode_message(cast(Any, value), None))
         if not encoded.body:
             raise ValueError(f"the value of {key[:80]!r} is empty, which would delete it: call delete() for that")
         try:
-            self._decoder.message(encoded)  # or every view would drop the key
+            return encoded, self._decoder.message(encoded)  # or every view would drop the key
         except InvalidBodyError as error:
             error.add_note(f"It is the value of the key {key[:80]!r}. Nothing was written.")
             raise
-        return encoded
 
     @unchecked
     async def set(self, key: str, value: T, *, expiry_s: float | None = None) -> None:

@@ -2,7 +2,9 @@
 
 import random
 from decimal import Decimal
+from typing import Annotated
 
+import pydantic
 import pytest
 import trio
 
@@ -196,3 +198,10 @@ async def test_a_decimal_is_a_number_with_all_its_digits(autojump_clock, tmp_pat
         assert kept(office) == {"prices.tea": b"1.20"}
         assert await office.values("prices", float).get("tea") == 1.2
         assert str(await office.values("prices", Decimal).get("tea")) == "1.20"
+
+
+async def test_a_decimal_with_a_pydantic_constraint_is_not_rounded(autojump_clock, tmp_path):
+    async with Chain(tmp_path).open("office") as office:
+        rates = office.values("rates", Annotated[Decimal, pydantic.Field(gt=0)])
+        await rates.set("ether", Decimal("1.234567890123456789"))
+        assert await rates.get("ether") == Decimal("1.234567890123456789")
