@@ -5,7 +5,7 @@ import math
 import threading
 import time
 from collections.abc import Awaitable, Callable, Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Final
 
@@ -68,9 +68,9 @@ class LoopCall:
 
     def __init__(self, work: Callable[[], Awaitable[object]]) -> None:
         self._work = work
-        self._deadline_s = DEADLINE_S.get()
+        self.deadline_s: float = DEADLINE_S.get()
         self._caller = threading.current_thread()
-        self._scope: anyio.CancelScope | None = None
+        self._cancel: Callable[[], object] | None = None
         self.handler_run: HandlerRun | None = HANDLER_RUN.get()
         self.over: ThreadLatch = ThreadLatch()
         self.is_cancelled: bool = False
@@ -78,17 +78,18 @@ class LoopCall:
         self.result: object = None
         self.error: Exception | None = None
 
-    async def run(self) -> None:
-        """Do the work, in a task of the loop."""
+    async def run(self, cancel_task: Callable[[], object] | None = None) -> None:
+        """Do the work, in a task of the loop. With ``cancel_task``, which ends that task, it has no deadline."""
         DEADLINE_S.set(math.inf)  # tasks that the work starts inherit this context, and outlive the call
         HANDLER_RUN.set(None)
         CALLING_THREAD.set(self._caller)
         try:
-            with anyio.CancelScope(deadline=self._deadline_s) as self._scope:
+            with anyio.CancelScope(deadline=self.deadline_s) if cancel_task is None else nullcontext() as scope:
+                self._cancel = cancel_task if scope is None else scope.cancel
                 if not self.is_cancelled:
                     self.result = await self._work()
                     self.has_result = True
-            if self._scope.cancelled_caught and not self.is_cancelled:
+            if scope is not None and scope.cancelled_caught and not self.is_cancelled:
                 self.error = timed_out()
         except Exception as error:
             self.error = error
@@ -98,8 +99,8 @@ class LoopCall:
     def cancel(self) -> None:
         """End the work. Call it in the loop."""
         self.is_cancelled = True
-        if self._scope is not None:
-            self._scope.cancel()
+        if self._cancel is not None:
+            self._cancel()
 
 
 class HandlerRun:
