@@ -1,9 +1,11 @@
 """A subscription's messages with decoded bodies, and the report of an invalid one that the program passes over."""
 
 import copy
+import dataclasses
 import logging
 from collections.abc import AsyncIterator, Callable
-from typing import Any, Self
+from operator import attrgetter
+from typing import Any, Final, Self
 
 from dep2p.base.encoding.bodies import BodyDecoder
 from dep2p.errors import InvalidBodyError
@@ -11,6 +13,7 @@ from dep2p.errors.outside_text import one_line
 from dep2p.topic_types import UNREAD_MARK, InvalidMessage, Lagged, TopicMessage
 
 _logger = logging.getLogger("dep2p.messaging")
+_FIELDS: Final = attrgetter(*(each.name for each in dataclasses.fields(TopicMessage)))
 
 
 class IgnoredMessages:
@@ -73,6 +76,7 @@ class DecodedMessages[BodyT = bytes]:
             body = self._decoder.message(item)
         except InvalidBodyError as error:
             return self._ignored.watch(item, error)
-        decoded: TopicMessage[Any] = copy.copy(item)  # other subscriptions share the message
+        # Other subscriptions share the message. The usual kind is copied ten times as fast by its constructor.
+        decoded: TopicMessage[Any] = TopicMessage(*_FIELDS(item)) if type(item) is TopicMessage else copy.copy(item)
         decoded.body = body
         return decoded

@@ -12,10 +12,14 @@ from contextvars import copy_context
 from functools import partial
 from typing import Final
 
+from msgspec.msgpack import encode
+from msgspec.structs import astuple
+
 from dep2p.client.link.shell import LinkShell
 from dep2p.control.errors import error_from_problem
 from dep2p.control.link import Op, ReplyOp, RequestAnyOp, RequestOp
 from dep2p.control.replies import RequestLine
+from dep2p.daemon.api.link.decoding import decode_op
 from dep2p.daemon.api.link.operation import ImmediateOperation, LinkOperation, count_calls, counted_problem
 from dep2p.daemon.api.link.server import LinkApi
 from dep2p.embedded.guest import Guest
@@ -24,9 +28,15 @@ from dep2p.protocols.control_link.caller import LinkLostError
 
 _CALLS_MAX: Final = 24
 """After this many calls the node writes at once, so that its peer works while the program makes more."""
+_PLAIN: Final = frozenset({str, bytes, float, bool, type(None)})
 
 _Take = Callable[[RequestLine], None]
 _Outcome = asyncio.Future[bytes | Exception]
+
+
+def _as_decoded(op: Op) -> Op:
+    """Return a call as a link would deliver it, with plain texts for members of enums. Raises if a link would."""
+    return op if _PLAIN.issuperset(map(type, astuple(op))) else decode_op(encode(op))
 
 
 class DirectCalls:
@@ -68,7 +78,7 @@ class DirectCalls:
         if not self._open:  # a lone request is written at once
             self._guest.expect_no_work()
         try:
-            withdraw = operation.shortcut(self._control, op, partial(self._settle, outcome))
+            withdraw = operation.shortcut(self._control, _as_decoded(op), partial(self._settle, outcome))
         except Exception:  # nothing was sent
             withdraw = None
         if withdraw is None:
@@ -104,10 +114,14 @@ class DirectCalls:
         """See `Direct`."""
         if self._is_closed or link.has_unsent:
             return False
+        try:
+            decoded = _as_decoded(op)
+        except Exception:  # the link raises it
+            return False
         if self._control.replies.pending_count == 1:
             self._guest.expect_no_work()
         try:
-            self._replying.perform(self._control, op)
+            self._replying.perform(self._control, decoded)
         except Exception as error:
             link.log_refusal(error_from_problem(counted_problem(self._control, self._replying, error)))
         else:

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from contextlib import asynccontextmanager
+from enum import Enum
 
 import pytest
 
@@ -11,6 +12,7 @@ from dep2p.client import ControlError, DaemonUnreachableError
 from dep2p.daemon.api.link.server import ControlLink
 from dep2p.daemon.api.resources.subscriptions import LineQueue
 from dep2p.embedded.guest import Guest
+from dep2p.node.messaging.service import Messaging
 from dep2p.testing.memory_realm import MemoryRealm
 
 pytestmark = pytest.mark.parametrize("run", ["asyncio", "asyncio-plain-guest"], indirect=True)
@@ -100,6 +102,20 @@ def test_wrong_calls_and_answers_fail_as_on_the_link(run, caplog):
                 await two.ask(b"bad header")
             assert "the daemon refused an answer" in caplog.text
             assert two.client._transport._link.core.awaited == 0
+
+    run(main)
+
+
+def test_the_node_gets_plain_texts_for_members_of_enums(run, monkeypatch):
+    class Word(str, Enum):  # noqa: UP042
+        WORK = "work"
+
+    async def main():
+        async with pair() as two:
+            calls, begin = [], Messaging.begin_request
+            monkeypatch.setattr(Messaging, "begin_request", lambda *given: calls.append(given[2]) or begin(*given))
+            assert await two.client.request(two.peer, Word.WORK, b"a", headers={"kind": Word.WORK}) == b"a"
+            assert [(type(each.name), type(each.headers["kind"])) for each in calls] == [(str, str)]
 
     run(main)
 
