@@ -17,7 +17,7 @@ class Diverted(Protocol):
         ...
 
 
-class Direct(Protocol):
+class DirectWay(Protocol):
     """Each call gets the open link that would otherwise carry it, whose order and bounds it keeps."""
 
     def request(self, op: Op, link: LinkShell) -> Awaitable[bytes] | None:

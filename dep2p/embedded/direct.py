@@ -40,7 +40,7 @@ def _as_decoded(op: Op) -> Op:
 
 
 class DirectCalls:
-    """See `dep2p.client.direct_calls.Direct`."""
+    """See `dep2p.client.direct_calls.DirectWay`."""
 
     def __init__(self, api: LinkApi, guest: Guest) -> None:
         self._control = api.control
@@ -58,7 +58,7 @@ class DirectCalls:
         self._is_closed = False
 
     def close(self) -> None:
-        """See `Direct`."""
+        """See `DirectWay`."""
         self._is_closed = True
         for outcome, withdraw in list(self._open.items()):
             with suppress(RuntimeError):  # trio has ended
@@ -67,7 +67,7 @@ class DirectCalls:
         self._guest.run_soon()
 
     def request(self, op: Op, link: LinkShell) -> Awaitable[bytes] | None:
-        """See `Direct`."""
+        """See `DirectWay`."""
         operation = self._requests.get(type(op))
         if operation is None or operation.shortcut is None or self._is_closed:
             return None
@@ -111,7 +111,7 @@ class DirectCalls:
         raise error_from_problem(counted_problem(self._control, operation, answer))
 
     def reply(self, op: ReplyOp, link: LinkShell) -> bool:
-        """See `Direct`."""
+        """See `DirectWay`."""
         if self._is_closed or link.has_unsent:
             return False
         try:
@@ -137,7 +137,7 @@ class DirectCalls:
 
     @contextmanager
     def diverting(self, feed_id: str) -> Generator["_DivertedRequests"]:
-        """See `Direct`."""
+        """See `DirectWay`."""
         takers = self._control.replies.takers
         requests = _DivertedRequests(self._guest, partial(takers.pop, feed_id, None))
         takers[feed_id] = requests.add
