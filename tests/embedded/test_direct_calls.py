@@ -1,6 +1,7 @@
 """The requests and answers of an embedded asyncio program pass no link, and mean the same as those that do."""
 
 import asyncio
+import gc
 import logging
 from contextlib import asynccontextmanager
 from enum import Enum
@@ -116,6 +117,22 @@ def test_the_node_gets_plain_texts_for_members_of_enums(run, monkeypatch):
             monkeypatch.setattr(Messaging, "begin_request", lambda *given: calls.append(given[2]) or begin(*given))
             assert await two.client.request(two.peer, Word.WORK, b"a", headers={"kind": Word.WORK}) == b"a"
             assert [(type(each.name), type(each.headers["kind"])) for each in calls] == [(str, str)]
+
+    run(main)
+
+
+def test_requests_leave_no_reference_cycles(run):
+    async def main():
+        async with pair() as two:
+            gc.collect()
+            gc.disable()
+            try:
+                for _ in range(200):
+                    await two.client.request_any("work", b"")
+                    await two.ask(b"")
+                assert gc.collect() < 200
+            finally:
+                gc.enable()
 
     run(main)
 

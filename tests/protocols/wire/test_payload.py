@@ -75,3 +75,12 @@ def test_many_different_headers_do_not_pile_up_in_memory() -> None:
 def test_a_name_that_no_handler_can_have_is_refused_before_it_costs_the_link(name: Any, error: type[Exception]) -> None:
     with pytest.raises(error, match="name"):
         HeaderEncoder(LIMITS).encode(name)
+
+
+def test_remembered_header_maps_differ_by_their_content_type() -> None:
+    encoder = HeaderEncoder(Limits())
+    kinds = ("application/json", "text/plain; charset=utf-8", "image/png", ["a"])
+    apps = [None, *({"content-type": each} for each in kinds), {"content-type": kinds[0], "unit": "m"}]
+    for app in apps * 2:
+        assert encoder.encode("work", app=app) == HeaderEncoder(Limits()).encode("work", app=app)
+    assert encoder.encode("work", app=apps[1]) is encoder.encode("work", app=apps[1])

@@ -1,6 +1,7 @@
 """Services: list them, ask any member, ask all members about one."""
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -96,29 +97,42 @@ async def request_service(control: Control, op: RequestAnyOp) -> RequestReply:
 
 
 def begin_service_request(control: Control, op: RequestAnyOp, on_result: OnAnswer) -> Withdraw | None:
-    """The `Shortcut` of `request_service`. Only the tries after a failed one get a task."""
-    call, services, started_s = _call_of(control, op), control.node.services(op.realm).services, time.perf_counter()
-    lifecycle = control.lifecycle
-    retries: trio.CancelScope | None = None
+    """The `Shortcut` of `request_service`."""
+    call, services = _call_of(control, op), control.node.services(op.realm).services
+    control.lifecycle.require_running()
+    request = _BegunRequest(control, on_result)
+    if (give_up := services.begin_request(call, request.on_outcome)) is None:
+        return None
+    control.lifecycle.begin_work()
+    return partial(request.withdraw, give_up)
 
-    def on_outcome(outcome: FirstOutcome) -> None:
-        nonlocal retries
+
+class _BegunRequest:
+    """A request to a service whose first try has no task. Only the tries after a failed one get a task."""
+
+    __slots__ = ("_control", "_on_result", "_retries", "_started_s")
+
+    def __init__(self, control: Control, on_result: OnAnswer) -> None:
+        self._control, self._on_result, self._started_s = control, on_result, time.perf_counter()
+        self._retries: trio.CancelScope | None = None
+
+    def on_outcome(self, outcome: FirstOutcome) -> None:
         if callable(outcome):
-            retries = trio.CancelScope()
-            control.nursery.start_soon(try_again, outcome, retries)
+            self._retries = trio.CancelScope()
+            self._control.nursery.start_soon(self._try_again, outcome, self._retries)
             return
-        lifecycle.end_work()
+        self._control.lifecycle.end_work()
         result: bytes | Exception
         try:
             if isinstance(outcome, Exception):
                 result = outcome
             else:
-                result = _ENCODE(request_reply(outcome.peer, outcome.data, time.perf_counter() - started_s))
+                result = _ENCODE(request_reply(outcome.peer, outcome.data, time.perf_counter() - self._started_s))
         except Exception as error:  # it must not reach the connection's reader, which has other answers in hand
             result = error
-        on_result(result)
+        self._on_result(result)
 
-    async def try_again(tries: Callable[[], Awaitable[AnyAnswer]], scope: trio.CancelScope) -> None:
+    async def _try_again(self, tries: Callable[[], Awaitable[AnyAnswer]], scope: trio.CancelScope) -> None:
         with scope:
             await trio.lowlevel.checkpoint_if_cancelled()  # a try sends before it waits
             outcome: FirstOutcome
@@ -127,21 +141,14 @@ def begin_service_request(control: Control, op: RequestAnyOp, on_result: OnAnswe
             except Exception as error:
                 outcome = error
             if not scope.cancel_called:
-                on_outcome(outcome)
+                self.on_outcome(outcome)
 
-    lifecycle.require_running()
-    if (give_up := services.begin_request(call, on_outcome)) is None:
-        return None
-    lifecycle.begin_work()
-
-    def withdraw() -> None:
-        lifecycle.end_work()
-        if retries is None:
-            give_up()
+    def withdraw(self, give_up_first_try: Withdraw) -> None:
+        self._control.lifecycle.end_work()
+        if self._retries is None:
+            give_up_first_try()
         else:
-            retries.cancel()
-
-    return withdraw
+            self._retries.cancel()
 
 
 async def request_any(control: Control, request: HttpRequest) -> ASGIApp:
