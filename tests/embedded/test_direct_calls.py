@@ -10,6 +10,7 @@ import pytest
 
 from dep2p import HandlerError, Limits, MessageTooLargeError, RequestTimeoutError, Response
 from dep2p.client import ControlError, DaemonUnreachableError
+from dep2p.client.link import shell
 from dep2p.daemon.api.link.server import ControlLink
 from dep2p.daemon.api.resources.subscriptions import LineQueue
 from dep2p.embedded.guest import Guest
@@ -88,6 +89,26 @@ def test_a_request_does_not_overtake_one_that_waits_for_the_links_next_write(run
             monkeypatch.setattr(direct, "request", lambda op, link: None if op.body == b"2" else request(op, link))
             await asyncio.gather(*[two.ask(b"%d" % number) for number in range(5)])
             assert two.seen == [b"0", b"1", b"2", b"3", b"4"]
+
+    run(main)
+
+
+def test_a_link_is_not_idle_while_a_request_holds_a_place_in_it(run, monkeypatch):
+    """A new link would not count the open requests, and so admit more than the peer runs."""
+
+    async def main():
+        async with pair() as two:
+            link = two.client._transport._link
+            asked = asyncio.create_task(two.ask(b"hang"))
+            await two.begun.wait()
+            with monkeypatch.context() as patch:
+                patch.setattr(shell, "IDLE_S", 0.0)
+                await link.check()
+                assert link.takes_calls
+                two.released.set()
+                await asked
+                await link.check()
+                assert not link.takes_calls
 
     run(main)
 
