@@ -32,6 +32,14 @@ BACKLOGS: Final = "backlogs"
 """The ``reason`` of the event that begins a node's list of backlogs."""
 ROUTER: Final = "router"
 """The ``reason`` of the event whose ``name`` lists the parameters of a router."""
+DECLINED: Final = "declined"
+"""The ``outcome`` of a try at a busy member, after which its caller looks further by itself."""
+UNSERVED: Final = "unserved"
+"""The ``outcome`` of a call to any member that none has taken. Its ``peer`` is the caller."""
+NOT_OFFERED: Final = "not_offered"
+"""The ``outcome`` of a request to all members, at one that has no such handler."""
+FILE_REFUSALS: Final = ("exists", "no_space", "checksum", "bad_name", "refused", "failed")
+"""The outcomes of a stream whose receiver has not taken the file."""
 BACKLOGS_MAX: Final = 256
 """The entries of such a list. It has the stuck readers first, and then the longest backlogs."""
 BacklogState = Literal["absent", "unhandled", "failing", "hung", "dying", "behind"]

@@ -7,9 +7,9 @@ import pandas as pd
 
 from dep2p.spark_analytics.durations import us_text
 from dep2p.spark_analytics.findings.model import Finding
-from dep2p.spark_analytics.findings.work import ANSWERS
 from dep2p.spark_analytics.kernels.snapshots import FAR_US
 from dep2p.spark_analytics.metrics.analysis import Analysis
+from dep2p.spark_analytics.metrics.counted_work import ANSWERS
 
 _DELAYS: Final = ("slow", "slow-receiver", "slow-publisher")
 _OF_HANDLERS: Final = ("stuck-reader", "slow-reader", "unacknowledged", "lost-messages")

@@ -12,23 +12,17 @@ from dep2p.spark_analytics.findings.model import Finding, capped, period_text
 from dep2p.spark_analytics.findings.runs import SILENT_S
 from dep2p.spark_analytics.kernels.work import OK
 from dep2p.spark_analytics.metrics.analysis import Analysis
-from dep2p.spark_analytics.metrics.outages import DOWN, NOTICE_US
+from dep2p.spark_analytics.metrics.counted_work import ANSWERS, REFUSALS, counted_work
 from dep2p.spark_analytics.metrics.troubles import FailingStretch, failing_stretch, slow_stretches, timed_steps
 
 _CALLS: Final = ("request", "stream", "file")
 _NOUNS: Final = {"request": "requests", "stream": "streams", "file": "file transfers", "job": "attempts"}
-_RETURN_US: Final = 10_000_000
-"""How long calls may go on failing after an outage."""
-_RESTART_US: Final = 120_000_000
-_REFUSALS: Final = ("rate_limited", "denied", "message_too_large", "invalid_request")
-"""With these errors, a healthy server refuses what its caller should not have sent."""
-ANSWERS: Final = (*_REFUSALS, "handler_failed", "no_handler", "requeued", "rejected")
-"""The errors that no network causes."""
 _ERRORS: Final = {
     **dict.fromkeys(("timeout", "timed_out"), "a timeout"),
     **dict.fromkeys(("handler_failed", "requeued"), "an error of the handler"),
     "rate_limited": "an exceeded rate limit",
     "no_handler": "a missing handler",
+    "unserved": "no member that takes it",
     "PeerNotFoundError": "no connection",
 }
 
@@ -45,12 +39,12 @@ def of_work(found: Analysis, on_slow_links: set[str]) -> list[Finding]:
     failing = _failing(found, rows[is_out | ~rows["node"].isin(traced) | (rows["kind"] == "notify")])
     is_served = (rows["kind"] == "request") & rows["peer"].isin(traced)
     is_timed = (is_out != is_served) & ~(is_out & rows["peer"].isin(on_slow_links)) & (rows["peer"] != "")
-    timed = rows[is_timed & (rows["outcome"] == OK) & ~rows["kind"].isin(["stream", "notify"])]
+    timed = rows[is_timed & (rows["outcome"] == OK) & (rows["kind"] != "notify")]
     return [*capped(_joined(failing), "failing members"), *capped([*_slow(found, timed)], "slow members")]
 
 
 def _failing(found: Analysis, rows: pd.DataFrame) -> Iterator[Finding]:
-    rows = _without_outages(found, rows.assign(failed=rows["calls"] * (rows["outcome"] != OK)))
+    rows = counted_work(found, rows, SILENT_S)
     service = ["kind", "namespace", "broker", "name"]
     for (*_, name), calls in rows[rows.groupby(service)["failed"].transform("sum") > 2].groupby(service):
         failures = calls[calls["failed"] > 0]
@@ -62,24 +56,6 @@ def _failing(found: Analysis, rows: pd.DataFrame) -> Iterator[Finding]:
                     yield _failing_finding(found, end, name if end == "name" else subject, during, stretch)
 
 
-def _without_outages(found: Analysis, rows: pd.DataFrame) -> pd.DataFrame:
-    """Leave out the failures in an outage that has its own finding, or in a clean stop, unless that goes on and on."""
-    outages, runs = found.tables["outages"], found.tables["runs"]
-    stops = runs.loc[runs["stopped"] > 0].rename(columns={"last_t": "begin"})[["node", "begin", "stopped"]]
-    outages = outages.merge(stops.drop_duplicates(["node", "begin"]), "left")
-    is_clean = (outages["kind"] == DOWN) & outages["stopped"].notna()
-    since = outages["begin"] - np.where(is_clean, _RETURN_US, NOTICE_US)
-    until = (outages["end"] + _RETURN_US).where(outages["is_over"] | ~is_clean, outages["begin"] + _RESTART_US)
-    spans = outages[["node"]].assign(since=since, until=until, back=outages["end"])
-    spans = spans[(outages["kind"] == DOWN) | (outages["end"] - outages["begin"] > SILENT_S * 1e6)]
-    spans = spans[outages.loc[spans.index, "begin"] < found.last_t - _RETURN_US]
-    failures = rows[rows["failed"] > 0].reset_index(names="row")
-    both = pd.concat(failures.merge(spans.rename(columns={"node": end}), on=end) for end in ("node", "peer"))
-    both = both[~both["outcome"].isin(ANSWERS) | ((both["outcome"] == "no_handler") & (both["last_t"] >= both["back"]))]
-    first, last = (both.loc[both[t].between(both["since"], both["until"]), "row"] for t in ("first_t", "last_t"))
-    return rows.drop(np.intersect1d(first, last))
-
-
 def _ends_at_fault(calls: pd.DataFrame, failures: pd.DataFrame) -> pd.Series:
     """Return the column that names the cause of each failure of one service: ``peer``, ``node`` or ``name``."""
     is_callers, is_shared = pd.Series(False, failures.index), failures["peer"] == ""
@@ -87,7 +63,7 @@ def _ends_at_fault(calls: pd.DataFrame, failures: pd.DataFrame) -> pd.Series:
         for _, own in failures[~failures["outcome"].isin(ANSWERS)].groupby("peer"):
             callers, among = _worst(calls[calls["peer"] == own["peer"].iloc[0]], own, "node")
             is_callers[own.index] = own["node"].isin(callers) & (len(callers) == 1 < among)
-        refused = failures[failures["outcome"].isin(_REFUSALS)]
+        refused = failures[failures["outcome"].isin(REFUSALS)]
         callers, among = _worst(calls, refused, "node")
         # A limit that refuses most callers is too tight. After a stalled link, a healthy caller's calls come at once.
         is_shared[refused.index] = _is_most(callers, among) or refused["failed"].sum() < 10
@@ -133,7 +109,7 @@ def _failing_finding(found: Analysis, end: str, subject: str, rows: pd.DataFrame
     text += " ".join(words for each, words in parts.items() if each != end and words)
     if end != "node" and kind != "job":
         text += f", {callers.max():,} of them from {found.label(callers.idxmax())}"
-    is_broken = one.is_current and 2 * one.failed > one.came
+    is_broken = one.is_current and one.failed > one.came * (0.9 if kind == "job" else 0.5)  # a job may ask to wait
     word = "failing-requests" if kind in _CALLS else "failing-worker"
     if kind == "job" and (end == "name" or is_broken):
         word = "redelivery" if end == "name" else "stuck-reader"
@@ -162,8 +138,7 @@ def _slow(found: Analysis, rows: pd.DataFrame) -> Iterator[Finding]:
     named: set[tuple[str, str]] = set()
     for (kind, _, _, name, side, _), members in steps.groupby(pool):
         trips_us = trips.set_index("peer")["p50_us"] * (side == "out")
-        # The readers of a topic run different programs, and files cross different links.
-        slow = [*slow_stretches(members, trips_us, found.last_t, are_alike=kind not in ("publish", "file"))]
+        slow = [*slow_stretches(members, kind, trips_us, found.last_t)]
         slowed = pd.Index([each.member for each in slow if each.is_of_past])
         is_shared = _is_most(slowed, members["peer"].nunique())
         for one in sorted(slow, key=lambda each: (not each.is_current, -each.own_us)):
@@ -173,7 +148,9 @@ def _slow(found: Analysis, rows: pd.DataFrame) -> Iterator[Finding]:
             named.add((subject, name))
             is_in_seconds = 0.995e6 <= one.own_us < 120e6 and one.usual_us >= 0.0995e6  # one unit is easier to compare
             own, usual = (f"{us / 1e6:.1f} s" if is_in_seconds else us_text(us) for us in (one.own_us, one.usual_us))
-            what = {"job": "a job of", "request": "a request for", "file": "a file over"}.get(kind, "a message for")
+            what = {"job": "a job of", "file": "a file over"}.get(
+                kind, f"a {kind if kind in _CALLS else 'message'} for"
+            )
             who = f"{len(slowed):,} members need" if subject == name else f"{found.label(subject)} needs"
             until_t = None if one.is_current else one.last_t
             text = f"{who} {own} for {what} {name}; {'before' if one.is_of_past else 'the others'} {usual}"

@@ -11,6 +11,7 @@ import pyarrow.compute as pc
 
 from dep2p.spark_analytics.kernels.partials import COUNT, among, grouped, numbers, where, with_columns
 from dep2p.spark_analytics.kernels.scope import PassScope
+from dep2p.traces.schema import DECLINED, UNSERVED
 
 OK = "ok"
 LOG_UNIT = 1_000
@@ -24,9 +25,9 @@ _JOB_ENDS = ("finished", "requeued", "timed_out", "rejected")
 
 
 def of_calls(requests: pa.Table, streams: pa.Table, notifies: pa.Table, scope: PassScope) -> list[pa.Table]:
-    """Return the work in these events. A call that was cancelled, or that dep2p made for itself, is none."""
-    # Before 0.17.0, a stream has no outcome.
-    outcome = pc.if_else(among(streams, "state", ["closed"]), OK, streams["state"])
+    """Return the work in these events. A cancelled or declined call is none, nor is one of dep2p itself."""
+    # Before 0.17.0, a stream has no outcome. Its reset may be its caller's own, or a part of `stream_any`'s search.
+    outcome = pc.if_else(among(streams, "state", ["closed"]), OK, "cancelled")
     ended = with_columns(
         streams,
         outcome=pc.if_else(among(streams, "outcome", [""]), outcome, streams["outcome"]),
@@ -44,8 +45,11 @@ def of_calls(requests: pa.Table, streams: pa.Table, notifies: pa.Table, scope: P
 
 
 def _of_calls(kind: str, rows: pa.Table, scope: PassScope) -> pa.Table:
-    rows = where(rows, ~among(rows, "outcome", ["cancelled"]) & ~pc.starts_with(rows["name"], _OWN).to_numpy())
+    rows = where(
+        rows, ~among(rows, "outcome", ["cancelled", DECLINED]) & ~pc.starts_with(rows["name"], _OWN).to_numpy()
+    )
     is_in, node, peer = among(rows, "side", ["in"]), numbers(rows, "node_id"), numbers(rows, "peer_id")
+    peer = np.where(among(rows, "outcome", [UNSERVED]), 0, peer)
     ends = {"node_id": np.where(is_in, peer, node), "peer_id": np.where(is_in, node, peer)}
     return _summed(kind, with_columns(rows, **ends, us=rows["duration_us"], channel=_same("", rows)), scope)
 

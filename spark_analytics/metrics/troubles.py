@@ -120,11 +120,14 @@ def timed_steps(rows: pd.DataFrame, pool: list[str]) -> pd.DataFrame:
     return steps[(slowest - quickest >= math.log(_TIMES_THE_OTHERS)) & (slowest >= math.log(_SLOWER_THAN_OTHERS_US))]
 
 
-def slow_stretches(steps: pd.DataFrame, trips_us: pd.Series, end_t: int, *, are_alike: bool) -> Iterator[SlowStretch]:
+def slow_stretches(steps: pd.DataFrame, kind: str, trips_us: pd.Series, end_t: int) -> Iterator[SlowStretch]:
     """Judge each member of a pool of `timed_steps`. ``trips_us``: the round trips that its times include.
 
-    ``are_alike``: whether the members do the same work, so that each can be compared with the others.
+    The readers of a topic run different programs, and files cross different links, so only their past is a measure.
+    A stream may last as long as its caller likes, so it must exceed both measures, and any growth of its content.
     """
+    are_alike, is_open_ended = kind not in ("publish", "file"), kind == "stream"
+    steps = steps.assign(small_bytes=1 if is_open_ended else _SMALL_BYTES)
     steps = steps.assign(total=steps["log"] * steps["calls"])
     by_step = steps.groupby(_STEP)
     totals, at = by_step.agg({"total": "sum", "calls": "sum", "last_t": "max"}), by_step.ngroup().to_numpy()
@@ -143,8 +146,9 @@ def slow_stretches(steps: pd.DataFrame, trips_us: pd.Series, end_t: int, *, are_
                 since, until = own["first_t"].iloc[span.start] - _LASTING_US, own_t[span.stop - 1] + _LASTING_US
                 rest = steps[steps["last_t"].between(since, until) & (steps["peer"] != member)]
                 found = _judged(own, own.iloc[span], rest, usual[span], trips_us.get(member, 0), end_t)
-        if found is None and (span := _slowest_span(logs - np.quantile(logs, 0.1), calls, _TIMES_ITS_PAST)):
-            found = _judged(own, own.iloc[span], own.iloc[: span.start], None, 0, end_t)
+        if (found is not None) == is_open_ended:
+            span = _slowest_span(logs - np.quantile(logs, 0.1), calls, _TIMES_ITS_PAST)
+            found = None if span is None else _judged(own, own.iloc[span], own.iloc[: span.start], None, 0, end_t)
         if found is not None:
             yield found
 
@@ -195,4 +199,8 @@ def _moments(steps: pd.DataFrame) -> tuple[float, float, float]:
     calls = steps["calls"].sum()
     mean = np.average(steps["log"], weights=steps["calls"])
     variance = np.average(steps["variance"] + (steps["log"] - mean) ** 2, weights=steps["calls"])
-    return float(mean), max(float(variance), _SPREAD_MIN**2), max(_SMALL_BYTES, steps["bytes"].sum() / calls)
+    return (
+        float(mean),
+        max(float(variance), _SPREAD_MIN**2),
+        max(steps["small_bytes"].iloc[0], steps["bytes"].sum() / calls),
+    )

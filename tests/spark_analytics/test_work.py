@@ -2,12 +2,14 @@
 
 import contextlib
 import math
+from functools import partial
 from random import Random
 
 import pytest
 import trio
 
-from dep2p import Dep2pError
+from dep2p import Dep2pError, ServiceNotFoundError
+from dep2p.protocols.messaging.file_transfer import PROTOCOL_NAME, FileReceiver, FileVerdict, FileVerdictCode
 from dep2p.spark_analytics.api import analyze
 from dep2p.spark_analytics.compare import FailRule, failures
 from dep2p.spark_analytics.engines.local import LocalEngine
@@ -107,6 +109,65 @@ def test_a_clean_stop_counts_against_nobody_unless_it_lasts(tmp_path, back_s, fo
     assert alarms(report_on(tmp_path, asked("bob", "price", range(0, 900, 5), outcome))) == found
 
 
+def test_a_caller_that_a_clean_stop_leaves_alone_still_counts_its_failures(tmp_path):
+    async def scenario(members, _programs):
+        ann, bob = [await members.start(name) for name in ("ann", "bob")]
+        bob.on_request("resize", group="all")(answer_slowly)
+        await trio.sleep(2)
+        await members.stop("bob")
+        for _ in range(20):
+            with pytest.raises(Dep2pError):
+                await ann.request(bob.peer_id, "resize", b"", timeout_s=3)
+            await trio.sleep(10)
+
+    assert warnings_of(traced_members.report_of(tmp_path, scenario)[1]) == [("failing-requests", "bob")]
+
+
+def test_a_member_without_a_handler_is_no_fault_of_a_broadcast_unless_it_had_one_or_nobody_has(tmp_path):
+    times_s = range(0, 300, 5)
+    events = [
+        *asked("bob", "stock", times_s),
+        *asked("cat", "stock", times_s, failing(0, error=schema.NOT_OFFERED)),
+        *asked("dan", "stock", times_s, failing(200, error=schema.NOT_OFFERED)),
+        *(
+            each
+            for peer in ("bob", "cat")
+            for each in asked(peer, "sotck", times_s, failing(0, error=schema.NOT_OFFERED))
+        ),
+    ]
+    assert alarms(report_on(tmp_path, events)) == {("failing-requests", each, True) for each in ("dan", "ann")}
+
+
+def test_a_stream_is_slow_only_beside_its_past_its_neighbours_and_its_content(tmp_path):
+    def streams(server, name, took_s, size=lambda _at_s: 100):
+        return [
+            event(schema.StreamEvent, "ann", at_s, server, name, "out", "closed", took_s(at_s) * 10**6, size(at_s), 0)
+            for at_s in range(0, 600, 5)
+        ]
+
+    def later(before, after):
+        return lambda at_s: before if at_s < 300 else after
+
+    events = [each for name in ("export", "watch", "tail") for each in streams("usual", name, later(1, 1))]
+    events += streams("slowed", "export", later(1, 20)) + streams("watched", "watch", later(20, 20))
+    events += streams("fuller", "tail", later(1, 20), later(100, 2_000)) + streams("alone", "chat", later(1, 20))
+    assert alarms(report_on(tmp_path, events)) == {("slow-worker", "slowed", True)}
+
+
+def test_a_reset_without_an_outcome_counts_against_nobody(tmp_path):
+    events = [event(schema.StreamEvent, "ann", at_s, "bob", "tail", "out", "reset", 10, 0, 0) for at_s in range(100)]
+    assert alarms(report_on(tmp_path, events)) == set()
+
+
+def test_a_worker_that_puts_each_job_off_twice_is_not_stuck(tmp_path):
+    events = [
+        event(schema.QueueEvent, "shop", at_s + later_s, "", "jobs", state, b"%d" % at_s, "all", peer="bob")
+        for at_s in range(0, 300, 5)
+        for later_s, state in enumerate(("requeued", "requeued", "finished"))
+    ]
+    assert "bad" not in {each.level for each in report_on(tmp_path, events).findings}
+
+
 def test_a_worker_that_fails_on_some_jobs_is_named(tmp_path):
     events = [
         event(schema.QueueEvent, "shop", at_s, "", "jobs", state, f"{worker}{at_s}".encode(), "all", peer=worker)
@@ -183,6 +244,63 @@ async def hang(_stream):
 
 async def work_slowly(_job):
     await trio.sleep(4)
+
+
+async def answer_slowly(request):
+    await trio.sleep(4 if request.body else 0.2)
+    return b""
+
+
+def test_a_search_for_a_member_counts_only_if_it_finds_none(tmp_path):
+    async def scenario(members, _programs):
+        async def take_stream(node, name):
+            async with node.stream_any(name, open_timeout_s=60 if name == "gen" else 1) as stream:
+                assert [item async for item in stream] == []
+
+        ann, bob, cat = [await members.start(name) for name in ("ann", "bob", "cat")]
+        for server in (bob, cat):
+            server.on_request("render", group="all", concurrency=1)(answer_slowly)
+            server.on_stream("gen", group="all", concurrency=1)(work_slowly)
+        bob.on_request("stock")(answer_slowly)
+        await trio.sleep(2)
+        async with trio.open_nursery() as calls:
+            for number in range(30):
+                calls.start_soon(partial(ann.request_any, "render", b"x" * (number % 7 == 0), timeout_s=60))
+                if number % 3 == 0:
+                    calls.start_soon(take_stream, ann, "gen")
+                await trio.sleep(0.1)
+        for _ in range(6):
+            await ann.broadcast_request("stock", b"")
+            with pytest.raises(ServiceNotFoundError):
+                await ann.request_any("rendre", b"", timeout_s=1)
+            with pytest.raises(ServiceNotFoundError):
+                await take_stream(bob, "neg")
+
+    _, report = traced_members.report_of(tmp_path, scenario)
+    assert alarms(report) == {("failing-requests", name, True) for name in ("rendre", "neg")}
+    by_name, by_peer = (set(report.tables[name]["outcome"]) for name in ("requests", "calls"))
+    assert by_name - by_peer == {schema.DECLINED, schema.UNSERVED}
+
+
+def test_a_receiver_that_refuses_files_is_named_and_a_busy_one_is_not(tmp_path):
+    def refusing(code):  # a real receiver has threads, for which virtual time does not wait
+        async def refuse(stream):
+            await stream.send(FileReceiver().verdict_item(FileVerdict(code)))
+
+        return refuse
+
+    async def scenario(members, _programs):
+        ann, bob, cat = [await members.start(name) for name in ("ann", "bob", "cat")]
+        await trio.sleep(2)
+        for server, code in ((bob, FileVerdictCode.NO_SPACE), (cat, FileVerdictCode.BUSY)):
+            server.on_stream(PROTOCOL_NAME)(refusing(code))
+            for _ in range(6):
+                async with ann.stream(server.peer_id, PROTOCOL_NAME) as stream:
+                    assert len([item async for item in stream]) == 1
+
+    _, report = traced_members.report_of(tmp_path, scenario)
+    assert warnings_of(report) == [("failing-requests", "bob")] and says(report, "^6 of 6 file transfers.* no_space")
+    assert set(FileVerdictCode) == {*schema.FILE_REFUSALS, FileVerdictCode.OK, FileVerdictCode.BUSY}
 
 
 def test_streams_that_time_out_are_named_and_those_that_their_caller_resets_are_not(tmp_path):

@@ -35,6 +35,8 @@ class MessageCall(msgspec.Struct, frozen=True, gc=False):
     """The header MOVABLE; 0 for none."""
     is_bulk: bool = False
     """See `Messaging.request_bulk`."""
+    is_to_all: bool = False
+    """Whether every member is asked, whatever it serves."""
 
 
 @dataclass(slots=True, eq=False)

@@ -37,6 +37,7 @@ from dep2p.node.messaging.message_stream import MessageStream
 from dep2p.node.messaging.request_moves import RequestMoves, SentRequest
 from dep2p.node.messaging.service import Messaging
 from dep2p.node.messaging.service_streams import ServiceStreams
+from dep2p.node.messaging.trace_events import TracedCall, trace_request
 from dep2p.node.realm.membership import Membership
 from dep2p.node.realm.topology import CONNECT_ROUND_TRIPS
 from dep2p.protocols.messaging.incoming import Request
@@ -53,6 +54,7 @@ from dep2p.protocols.services.options import AnyOptions, AnyStreamOptions
 from dep2p.protocols.services.waiting import WAITING_NAME, WaitingQuery, WaitingReport, decode_waiting
 from dep2p.protocols.timing.backoff import Backoff
 from dep2p.protocols.wire.payload import check_name
+from dep2p.traces.schema import UNSERVED
 from dep2p.types import PeerId, Rng
 
 CONNECTED_ENOUGH: Final = 8
@@ -209,11 +211,17 @@ class MemberServices:
             raise ValueError(f"timeout_s is {timeout_s}: it cannot be negative")
         call = _call_of(name, body, timeout_s, options)
         self._counts["requests"] += 1
-        request = _AnyRequest(self, call, trio.current_time())
+        request = _AnyRequest(self, call, began := trio.current_time())
         if self._membership.topology.is_leaf:
             with trio.move_on_after(timeout_s):
                 await self._membership.look_up(MemberQuery("service", name))
-        return await request.run()
+        try:
+            return await request.run()
+        except ServiceNotFoundError, ServiceUnavailableError:
+            if (log := self._messaging.trace_log) is not None and not request.has_failed_try:
+                traced = TracedCall(self._own, name, "out", len(call.body))
+                trace_request(log, traced, UNSERVED, trio.current_time() - began, None)
+            raise
 
     def begin_request(self, call: AnyCall, on_outcome: Callable[[FirstOutcome], None]) -> Withdraw | None:
         """For the daemon: make the first try of `request_any` without a task, for a ``call`` that is already checked.
@@ -494,6 +502,11 @@ class _AnyRequest:
         self._last_round_at = self._deadline
         """No round starts after this time. The deadline would interrupt it, and the caller could not tell that no
         handler ran."""
+
+    @property
+    def has_failed_try(self) -> bool:
+        """Whether a member has failed, and was not only busy."""
+        return not all(isinstance(each.error, OverloadedError) for each in self._failed)
 
     async def run(self) -> AnyAnswer:
         services, call = self._services, self._call

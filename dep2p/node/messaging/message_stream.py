@@ -127,6 +127,8 @@ class MessageStream:
         """Bytes of the items received, decompressed."""
         self.bytes_out: int = 0
         """Bytes of the items that were sent."""
+        self._last_item: bytes | None = None
+        """Unless None, the newest item received. A file's stream ends normally after a refusal, which a trace names."""
         self.is_closed: bool = False
         """The transport's stream has been closed gracefully."""
 
@@ -343,6 +345,8 @@ class MessageStream:
             self._counters["stream_items_dropped_closing"] += 1
             return
         self.bytes_in += len(item)
+        if self._last_item is not None:
+            self._last_item = item
         self._items.append(item)
         self._items_bytes += len(item) + _ITEM_OVERHEAD_BYTES
         self._reader.wake()
@@ -545,6 +549,16 @@ def timeouts_of(stream: MessageStream) -> StreamTimeouts:
 def was_reset_here(stream: MessageStream) -> bool:
     """Whether a stream's error comes from a `reset` on this side, which says nothing about the peer."""
     return stream._was_reset_here  # pyright: ignore[reportPrivateUsage]
+
+
+def keep_last_item(stream: MessageStream) -> None:
+    """Make `last_item_of` work for a stream."""
+    stream._last_item = b""  # pyright: ignore[reportPrivateUsage]
+
+
+def last_item_of(stream: MessageStream) -> bytes | None:
+    """Return the newest item that a stream has received, if it keeps that."""
+    return stream._last_item  # pyright: ignore[reportPrivateUsage]
 
 
 def abort_for_refused_item(stream: MessageStream, error: BaseException) -> bool:

@@ -137,6 +137,11 @@ class Messaging:
             link.trace_log = log
 
     @property
+    def trace_log(self) -> TraceLog | None:
+        """The trace that is on."""
+        return self._trace_log
+
+    @property
     def realm_id(self) -> RealmId:
         """The realm whose members it talks to."""
         return self._gate.realm_id
@@ -449,7 +454,7 @@ class Messaging:
             reply_size = len(reply)
             return reply
         except BaseException as error:
-            outcome = outcome_of(error)
+            outcome = outcome_of(error, is_one_try=call.is_one_try, is_to_all=call.is_to_all)
             raise
         finally:
             traced = TracedCall(peer, call.name, "out", len(call.body))
@@ -495,6 +500,13 @@ class Messaging:
             timeouts = StreamTimeouts(handler_wait_s(open_timeout_s, idle_timeout_s, self._limits), idle_timeout_s)
         return self._streams.stream(peer, name, body, headers, timeouts)
 
+    def try_stream(
+        self, peer: PeerId, call: MessageCall, idle_timeout_s: float | None
+    ) -> AbstractAsyncContextManager[MessageStream]:
+        """Like `stream`, for a caller that looks further if no handler of the peer is free in ``call.timeout_s``."""
+        timeouts = StreamTimeouts(handler_wait_s(call.timeout_s, idle_timeout_s, self._limits), idle_timeout_s)
+        return self._streams.stream(peer, call.name, call.body, call.headers, timeouts, is_one_try=True)
+
     async def broadcast_request(
         self,
         peers: Iterable[PeerId],
@@ -509,11 +521,15 @@ class Messaging:
         """Send a `request` to each peer, at most ``concurrency`` at a time; return each one's response or error, in the
         order of the peers.
         """
-        check_name(name)
-        if timeout_s is not None and not timeout_s >= 0:
-            raise ValueError(f"timeout_s is {timeout_s}: it cannot be negative")
+        return await self.request_each(peers, MessageCall(name, body, timeout_s, idempotent, headers), concurrency)
 
-        call = MessageCall(name, body, timeout_s, idempotent, headers)
+    async def request_each(
+        self, peers: Iterable[PeerId], call: MessageCall, concurrency: int
+    ) -> dict[PeerId, bytes | Dep2pError]:
+        """Like `broadcast_request`, with its arguments in ``call``."""
+        check_name(call.name)
+        if call.timeout_s is not None and not call.timeout_s >= 0:
+            raise ValueError(f"timeout_s is {call.timeout_s}: it cannot be negative")
 
         async def ask(peer: PeerId) -> bytes:
             return bytes(await self.request_once(peer, call))

@@ -19,9 +19,12 @@ import trio
 from dep2p.errors import Dep2pError, OverloadedError, ServiceNotFoundError, ServiceUnavailableError
 from dep2p.errors.outside_text import one_line
 from dep2p.node.messaging.any_call import SURELY_NOT_RUN, TRIES_MAX, AnyCall, failure_of
+from dep2p.node.messaging.context import MessageCall
 from dep2p.node.messaging.message_stream import MessageStream
 from dep2p.node.messaging.service import Messaging
+from dep2p.node.messaging.trace_events import trace_unopened_stream
 from dep2p.protocols.services.choice import MemberChoice
+from dep2p.traces.schema import UNSERVED
 from dep2p.types import PeerId
 
 ROUND_S: Final = 1.0
@@ -61,18 +64,16 @@ class ServiceStreams:
         async with AsyncExitStack() as stack:
 
             async def offer(peer: PeerId, wait_s: float) -> MessageStream:
-                opening = self._messaging.stream(
-                    peer,
-                    call.name,
-                    call.body,
-                    headers=call.headers,
-                    open_timeout_s=wait_s,
-                    idle_timeout_s=idle_timeout_s,
-                )
-                return await stack.enter_async_context(opening)
+                one = MessageCall(call.name, call.body, wait_s, headers=call.headers)
+                return await stack.enter_async_context(self._messaging.try_stream(peer, one, idle_timeout_s))
 
             backlog = self._backlogs.setdefault(call.described(), _Backlog())
-            stream = await _HandlerSearch(call, offer, backlog, self._directory, self._choice).run()
+            try:
+                stream = await _HandlerSearch(call, offer, backlog, self._directory, self._choice).run()
+            except ServiceNotFoundError, ServiceUnavailableError:
+                if (log := self._messaging.trace_log) is not None:
+                    trace_unopened_stream(log, log.node, call.name, UNSERVED)
+                raise
             began = trio.current_time()
             try:
                 yield stream

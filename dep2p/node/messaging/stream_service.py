@@ -25,9 +25,15 @@ from dep2p.errors import (
 from dep2p.host.interface import ByteStream
 from dep2p.node.messaging.context import MessagingContext
 from dep2p.node.messaging.handlers import Registry
-from dep2p.node.messaging.message_stream import MessageStream, abort_for_refused_item, timeouts_of, wait_abandoned
+from dep2p.node.messaging.message_stream import (
+    MessageStream,
+    abort_for_refused_item,
+    keep_last_item,
+    timeouts_of,
+    wait_abandoned,
+)
 from dep2p.node.messaging.stream_handlers import StreamEntry, StreamHandler, StreamTurn
-from dep2p.node.messaging.trace_events import trace_stream, trace_unopened_stream
+from dep2p.node.messaging.trace_events import outcome_of, trace_stream, trace_unopened_stream
 from dep2p.node.realm.links.opening import open_member_stream
 from dep2p.node.tracing.event_log import TraceLog
 from dep2p.protocols.messaging.admission import PeerLoad
@@ -39,6 +45,7 @@ from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.timing.stall import LEFT_BYTES_MIN
 from dep2p.protocols.wire.payload import check_body, retry_after_headers
 from dep2p.types import PeerId, RealmId
+lazy from dep2p.protocols.messaging.file_transfer import PROTOCOL_NAME as FILES_NAME
 
 logger: logging.Logger = logging.getLogger("dep2p.messaging")
 
@@ -96,7 +103,14 @@ class StreamService:
 
     @asynccontextmanager
     async def stream(
-        self, peer: PeerId, name: str, body: bytes, headers: Mapping[str, object] | None, timeouts: StreamTimeouts
+        self,
+        peer: PeerId,
+        name: str,
+        body: bytes,
+        headers: Mapping[str, object] | None,
+        timeouts: StreamTimeouts,
+        *,
+        is_one_try: bool = False,
     ) -> AsyncGenerator[MessageStream]:
         """See `Messaging.stream`."""
         nursery = self._nursery
@@ -111,11 +125,13 @@ class StreamService:
         except Dep2pError as error:
             error.is_unsent = True
             if self.trace_log is not None:
-                trace_unopened_stream(self.trace_log, peer, name, error)
+                trace_unopened_stream(self.trace_log, peer, name, outcome_of(error))
             raise
         stream = self._make(raw, is_opener=True, timeouts=timeouts)
         lingers = False
         log, began = self.trace_log, trio.current_time()
+        if log is not None and name == FILES_NAME:
+            keep_last_item(stream)
         try:
             await stream.open(name, head, body, dict(headers or {}))
             self._counters["streams_opened"] += 1
@@ -133,7 +149,7 @@ class StreamService:
             raise
         finally:
             if log is not None:
-                trace_stream(log, peer, name, "out", stream, trio.current_time() - began)
+                trace_stream(log, peer, name, "out", stream, trio.current_time() - began, is_one_try=is_one_try)
             if not lingers:
                 self._forget(stream)
 
