@@ -36,7 +36,7 @@ _NO_STATEMENT: Final = MemberStatement()
 
 OWNER_BURST: Final = 8.0
 OWNER_RECORDS_PER_S: Final = 0.5
-"""The rate limit for one member's record changes. Excess ones are dropped, and the next sync brings the latest."""
+"""The rate limit for one member's record changes. Of the excess ones, only the latest is taken, later."""
 
 CHANGES_KEPT: Final = 256
 """A neighbour that is behind by at most this many records gets a list of only those."""
@@ -439,6 +439,11 @@ class RecordStore:
         )
         bucket.filled_at = now
         return bucket.tokens >= 1.0
+
+    def token_at(self, peer: PeerId) -> float:
+        """Return when the rate allows the next record of a member, after the refusal "owner_rate"."""
+        bucket = self._buckets[peer]
+        return bucket.filled_at + (1.0 - bucket.tokens) / self._owner_records_per_s + 1e-3  # against rounding
 
     def _take_token(self, peer: PeerId, now: float) -> None:
         # Only for records whose signature was good: no member can use up another one's tokens.

@@ -1,4 +1,4 @@
-"""Members count a node's records across its restarts, and drop those above their rate. So the node keeps its pace."""
+"""Members count a node's records across its restarts, and delay those above their rate. So the node keeps its pace."""
 
 import pytest
 import trio
@@ -42,3 +42,19 @@ async def test_the_services_of_a_node_that_has_just_restarted_are_found_within_s
         async with restarted() as node:
             await offer_six(node, restarts)
             assert await caller.request_any(f"v{restarts}.service5", b"", timeout_s=6) == b"ok"
+
+
+@pytest.mark.parametrize("pause_s", [0.3, 0.7])
+async def test_a_service_that_restarts_faster_than_the_rate_of_records_is_found_each_time(autojump_clock, pause_s):
+    network, realm = MemoryNetwork(latency_s=0.005), Realm.generate("shop")
+    host, identity = network.host(), network.host().identity
+    network.remove(identity.peer_id)
+    service = offered_service("price", {"group": "shop"})
+    async with Node.open(realm, host=host, identity=host.identity) as caller:
+        for _ in range(8):
+            addrs = caller.listen_addrs()
+            async with Node.open(realm, host=network.host(identity), identity=identity, bootstrap=addrs) as node:
+                await trio.sleep(pause_s)
+                node.handle(None, lambda each: each.on_request("price", answer, service=service))
+                assert await caller.request_any("price", b"", timeout_s=5) == b"ok"
+        assert caller.counters()["realm_record_owner_rate"]
