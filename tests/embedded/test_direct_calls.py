@@ -5,6 +5,7 @@ import gc
 import logging
 from contextlib import asynccontextmanager
 from enum import Enum
+from functools import partial
 
 import pytest
 
@@ -216,5 +217,20 @@ def test_a_block_that_fails_ends_the_requests_of_other_tasks(run):
                 raise ZeroDivisionError
         with pytest.raises(DaemonUnreachableError):
             await asked
+
+    run(main)
+
+
+@pytest.mark.parametrize("is_any", [False, True])
+def test_a_request_that_times_out_behind_a_full_link_raises_a_timeout(run, is_any):
+    async def main():
+        async with pair() as both:
+            core = both.client._transport._link.core
+            core.pause(True)  # as if earlier calls had filled it
+            ask = partial(both.client.request_any, "work") if is_any else both.ask
+            with pytest.raises(RequestTimeoutError, match="earlier calls") as late:
+                await ask(b"x", timeout_s=0.05)
+            core.pause(False)
+            assert late.value.is_unsent and not both.seen
 
     run(main)
