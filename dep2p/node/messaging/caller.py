@@ -11,7 +11,7 @@ from outcome import Error, Value
 
 from dep2p.base.arguments import WrongTypeError, as_bytes, check_number, check_text
 from dep2p.base.concurrency.call_lines import CallLines
-from dep2p.errors import Dep2pError, NotMemberError, RequestTimeoutError, StreamClosedError
+from dep2p.errors import Dep2pError, NotMemberError, OverloadedError, RequestTimeoutError, StreamClosedError
 from dep2p.errors.own_removal import reworded
 from dep2p.host.interface import ByteStream
 from dep2p.node.messaging.context import MessageCall, MessagingContext, OnAnswer, Withdraw
@@ -71,6 +71,11 @@ class OutboundLink(Link):
             PayloadReader(limits, zstd, self.size_guard), in_flight_max=limits.requests_in_flight_per_peer_max
         )
         self._places = trio.lowlevel.ParkingLot()
+        self._body_bytes_max = limits.link_in_bytes_max
+        """The peer refuses requests beyond this, if its limit is the same as this node's."""
+        self._without_room: dict[trio.Event, int] = {}
+        """The callers that wait for room for their bodies, and the size of each."""
+        self._reserved_bytes = 0
         self._batch = 0
         self.last_notify_head: bytes = b""
 
@@ -78,8 +83,40 @@ class OutboundLink(Link):
     def is_busy(self) -> bool:
         return super().is_busy or self.requester.in_flight > 0
 
-    async def place(self, size: int) -> None:
-        """Wait until one more request of about ``size`` bytes may be sent. Raises StreamClosedError."""
+    def has_room(self, body_bytes: int) -> bool:
+        """Whether the peer can hold one more body of this size beside those in flight."""
+        held = self.requester.body_bytes + self._reserved_bytes
+        return held + body_bytes <= self._body_bytes_max or not held or not body_bytes
+
+    def share_room(self) -> None:
+        """Reserve room for the waiting callers whose bodies fit, oldest first, and wake them."""
+        for event, body_bytes in list(self._without_room.items()):
+            if self.has_room(body_bytes) or self.error is not None:
+                del self._without_room[event]
+                self._reserved_bytes += body_bytes
+                event.set()
+
+    async def place(self, size: int, body_bytes: int) -> None:
+        """Wait until one more request of about ``size`` bytes may be sent, and the peer has room for ``body_bytes``.
+
+        The caller sends in the same step, or calls `share_room`. Raises StreamClosedError.
+        """
+        event = trio.Event()
+        try:
+            if self.has_room(body_bytes):
+                self._reserved_bytes += body_bytes
+            else:
+                self._without_room[event] = body_bytes
+                await event.wait()
+            await self._place_in_flight(size)
+        except BaseException:
+            if self._without_room.pop(event, None) is None:
+                self._reserved_bytes -= body_bytes
+                self.share_room()
+            raise
+        self._reserved_bytes -= body_bytes
+
+    async def _place_in_flight(self, size: int) -> None:
         while self.requester.is_full and self.error is None:
             await self._places.park()
         if self.out.is_full:
@@ -89,12 +126,15 @@ class OutboundLink(Link):
                 self._places.unpark()  # this caller was woken for the free slot, so pass it to the next one
                 raise
 
-    def ask(self, head: bytes, flags: int, body: bytes | memoryview, deadline: float) -> Awaitable[bytes]:
+    def ask(
+        self, head: bytes, flags: int, body: bytes | memoryview, plain_bytes: int, deadline: float
+    ) -> Awaitable[bytes]:
         """Send a request at once, and return the wait for its answer, which the caller awaits in the same step.
 
-        ``head``: the encoded headers. Raises what the peer answers, StreamClosedError or RequestTimeoutError.
+        ``head``: the encoded headers. ``plain_bytes``: the size of the body without compression. Raises what the peer
+        answers, StreamClosedError or RequestTimeoutError.
         """
-        req_id = self.send(trio.lowlevel.current_task(), head, flags, body, deadline)
+        req_id = self.send(trio.lowlevel.current_task(), head, flags, body, plain_bytes, deadline)
 
         def abort(_raise_cancel: object) -> trio.lowlevel.Abort:
             self.give_up(req_id)
@@ -103,12 +143,14 @@ class OutboundLink(Link):
         # The caller awaits it: a coroutine around the wait would cost a request about a hundredth of its time.
         return trio.lowlevel.wait_task_rescheduled(abort)  # noqa: ASYNC105
 
-    def send(self, waiter: _Waiter, head: bytes, flags: int, body: bytes | memoryview, deadline: float) -> int:
+    def send(
+        self, waiter: _Waiter, head: bytes, flags: int, body: bytes | memoryview, plain_bytes: int, deadline: float
+    ) -> int:
         """Send a request whose answer goes to ``waiter``, and return its id. Raises the error of an ended link."""
         if self.error is not None:
             raise _again(self.error)
         requester = self.requester
-        req_id = requester.start(waiter, deadline)
+        req_id = requester.start(waiter, deadline, plain_bytes)
         self.was_used = True
         size = len(head) + len(body)
         header = HEADER.pack(VERSION, _REQUEST, flags, req_id, size)
@@ -130,6 +172,7 @@ class OutboundLink(Link):
             self.counters["requests_cancelled"] += 1
             self._send_cancel(req_id)
         self._places.unpark()
+        self.share_room()
 
     def _send_cancel(self, req_id: int) -> None:
         if self.error is None:
@@ -143,6 +186,8 @@ class OutboundLink(Link):
             _settle(waiter, answer)
         if self._places:
             self._places.unpark(count=len(answers))
+        if self._without_room:
+            self.share_room()
         if requester.link_error is not None:
             self.counters["links_refused_by_peer"] += 1
             self.end(requester.link_error)
@@ -160,6 +205,7 @@ class OutboundLink(Link):
             _settle(waiter, RequestTimeoutError("no answer within the deadline"))
             self._send_cancel(req_id)
             self._places.unpark()
+        self.share_room()
 
     def peer_half_closed(self) -> None:
         self.end(StreamClosedError("the peer closed the link"))
@@ -175,6 +221,7 @@ class OutboundLink(Link):
         for waiter in self.requester.close():
             _settle(waiter, _again(error))
         self._places.unpark_all()
+        self.share_room()
 
 
 class BulkLink(OutboundLink):
@@ -246,23 +293,25 @@ class Caller:
         if type(peer) is not str or type(data) is not bytes or len(data) > self._plain_bytes_max:
             return None
         link = self._pool.ready(peer)
-        if link is None or link.out.is_full or link.requester.is_full:
+        if link is None or link.out.is_full or link.requester.is_full or not link.has_room(len(data)):
             return None
         head = self._encoder.encode(name, self._timeout_ms)
         self._counters["requests_sent"] += 1
         if name.startswith(OWN_PREFIX):
             self._counters["internal_requests_sent"] += 1
-        return link.ask(head, HEADERS, data, link.time() + self._limits.request_timeout_s)
+        return link.ask(head, HEADERS, data, len(data), link.time() + self._limits.request_timeout_s)
 
     def begin_request(self, peer: PeerId, call: MessageCall, on_answer: OnAnswer) -> Withdraw | None:
         """See `Messaging.begin_request`."""
         link = self._pool.ready(peer)
         if link is None or link.out.is_full or link.requester.is_full or call.idempotent:
             return None
+        if not link.has_room(len(call.body)) and _waits_for_room(call):
+            return None
         timeout_s = self._limits.request_timeout_s if call.timeout_s is None else call.timeout_s
         head = self._encoder.encode(call.name, _timeout_ms(timeout_s), False, call.headers, call.movable)
         flags, body = compressed_body(link.compression, call.body)
-        req_id = link.send(on_answer, head, flags | HEADERS, body, link.time() + timeout_s)
+        req_id = link.send(on_answer, head, flags | HEADERS, body, len(call.body), link.time() + timeout_s)
         self._counters["requests_sent"] += 1
         return partial(link.give_up, req_id)
 
@@ -309,34 +358,55 @@ class Caller:
         """Send over the open link, if it has space, and return the wait for the answer; else return the whole try."""
         head = self._encoder.encode(call.name, _timeout_ms(timeout_s), call.idempotent, call.headers, call.movable)
         link = self._pool.ready(peer)
-        if link is None or link.out.is_full or link.requester.is_full:
+        if (
+            link is None
+            or link.out.is_full
+            or link.requester.is_full
+            or (not link.has_room(len(data)) and _waits_for_room(call))
+        ):
             return self._try_later(peer, call, data, len(head), deadline)
         flags, body = compressed_body(link.compression, data)
-        return link.ask(head, flags | HEADERS, body, deadline)
+        return link.ask(head, flags | HEADERS, body, len(data), deadline)
 
     async def _try_later(self, peer: PeerId, call: MessageCall, data: bytes, head_bytes: int, deadline: float) -> bytes:
-        try:
-            link = await self._wait_for_link(peer, head_bytes + len(data), deadline)
-        except Dep2pError as error:
-            error.is_unsent = True
-            raise
-        left_ms = _timeout_ms(deadline - trio.current_time())
-        head = self._encoder.encode(call.name, left_ms, call.idempotent, call.headers, call.movable)
-        flags, body = compressed_body(link.compression, data)
-        return await link.ask(head, flags | HEADERS, body, deadline)
+        body_bytes, refusals = len(data) if _waits_for_room(call) else 0, 0
+        while True:
+            try:
+                link, lacked_room = await self._wait_for_link(peer, head_bytes + len(data), body_bytes, deadline)
+            except Dep2pError as error:
+                error.is_unsent = True
+                raise
+            left_ms = _timeout_ms(deadline - trio.current_time())
+            head = self._encoder.encode(call.name, left_ms, call.idempotent, call.headers, call.movable)
+            flags, body = compressed_body(link.compression, data)
+            try:
+                return await link.ask(head, flags | HEADERS, body, len(data), deadline)
+            except OverloadedError as error:
+                # No handler has run. Room that a cancelled request has left is free only once its handler has ended.
+                refusals += 1
+                delay_s = self._retry.delay_s(error, refusals) if lacked_room or refusals > 1 else None
+                if delay_s is None or trio.current_time() + delay_s >= deadline:
+                    raise
+            self._counters["requests_retried"] += 1
+            await trio.sleep(delay_s)
 
-    async def _wait_for_link(self, peer: PeerId, size: int, deadline: float) -> OutboundLink:
+    async def _wait_for_link(
+        self, peer: PeerId, size: int, body_bytes: int, deadline: float
+    ) -> tuple[OutboundLink, bool]:
+        """Return a link that takes the request now, and whether its body had to wait for room."""
         # Nothing is sent yet: a link that ends or is replaced meanwhile, as when both sides have dialed, costs a try.
         error: Dep2pError = StreamClosedError("the link was replaced")
         with trio.move_on_at(deadline):
             for _ in range(_LINKS_TRIED_MAX):
                 link = await self._pool.get(peer, deadline)
+                lacks_room = not link.has_room(body_bytes)
                 try:
-                    await link.place(size)
+                    await link.place(size, body_bytes)
                 except StreamClosedError as ended:
                     error = ended
                 if link.error is None and self._pool.ready(peer) is link:
-                    return link
+                    return link, lacks_room
+                link.share_room()
                 if link.error is not None and not isinstance(link.error, StreamClosedError):
                     raise _again(link.error)  # the peer refused the link: it would refuse another one, too
             raise _again(error)
@@ -442,6 +512,11 @@ class Caller:
                 continue
             if self._pool.ready(peer) is link:
                 return link
+
+
+def _waits_for_room(call: MessageCall) -> bool:
+    """A try of `request_any` does not wait, since a refusal sends it to another member. Nor do the node's own calls."""
+    return not (call.is_one_try or call.name.startswith(OWN_PREFIX))
 
 
 def _timeout_ms(timeout_s: float) -> int:

@@ -1,5 +1,7 @@
 """Limits of requests: slots, waiting lines, rates, retries, back-pressure."""
 
+from contextlib import suppress
+
 import pytest
 import trio
 
@@ -189,6 +191,50 @@ async def test_the_deadline_bounds_all_tries_together(autojump_clock: trio.abc.C
 
 
 # Back-pressure
+
+
+async def test_over_the_bytes_that_a_peer_holds_callers_wait_within_their_timeouts(autojump_clock) -> None:
+    async with sides(limits=Limits(link_in_bytes_max=100_000)) as (a, b):
+
+        async def slow(request: Request) -> bytes:
+            await trio.sleep(1)
+            return request.body
+
+        async def one(size: int, timeout_s: float | None = None) -> None:
+            assert await a.messaging.request(b.peer, "slow", bytes(size), timeout_s=timeout_s) == bytes(size)
+
+        b.messaging.on_request("slow", slow)
+        await one(1)
+        began = trio.current_time()
+        async with trio.open_nursery() as nursery:
+            for number in range(40):
+                nursery.start_soon(one, 25_000, 60.0 if number % 2 else None)
+            await trio.sleep(0.1)
+            with pytest.raises(RequestTimeoutError) as late:
+                await one(25_000, 0.5)
+            assert late.value.is_unsent
+        assert trio.current_time() - began == pytest.approx(10, abs=0.5)  # four at a time
+        with pytest.raises(OverloadedError, match="link_in_bytes_max"):  # no wait could help it
+            await one(100_001)
+
+
+@pytest.mark.parametrize("end", ["cancel", "timeout"])
+async def test_a_request_that_is_given_up_leaves_its_bytes_to_a_waiting_one(autojump_clock, end) -> None:
+    async with sides(limits=Limits(link_in_bytes_max=100_000)) as (a, b):
+
+        async def hang(_request: Request) -> bytes:
+            await trio.sleep_forever()
+
+        async def give_up() -> None:
+            with trio.move_on_after(1 if end == "cancel" else 9), suppress(RequestTimeoutError):
+                await a.messaging.request(b.peer, "hang", bytes(60_000), timeout_s=9 if end == "cancel" else 1)
+
+        b.messaging.on_request("hang", hang)
+        b.messaging.on_request("echo", echo)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(give_up)
+            await trio.sleep(0.5)
+            assert await a.messaging.request(b.peer, "echo", bytes(60_000), timeout_s=2) == bytes(60_000)
 
 
 async def test_over_the_requests_in_flight_callers_wait(autojump_clock: trio.abc.Clock) -> None:

@@ -320,7 +320,7 @@ async def test_large_messages_travel_compressed_when_both_sides_offer_it(
 
 
 async def test_a_few_compressed_bytes_do_not_fill_the_memory(autojump_clock: trio.abc.Clock) -> None:
-    async with sides(limits=[Limits(), Limits(link_in_bytes_max=3_000_000)]) as (a, b):
+    async with sides(limits=[Limits(link_in_bytes_max=50_000_000), Limits(link_in_bytes_max=3_000_000)]) as (a, b):
 
         async def slow(request: Request) -> bytes:
             await trio.sleep(1)
