@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 
 from dep2p.spark_analytics.durations import us_text
-from dep2p.spark_analytics.findings.model import Finding, capped, period_text
+from dep2p.spark_analytics.findings.model import Finding, capped, clock_time, period_text
 from dep2p.spark_analytics.findings.runs import SILENT_S
 from dep2p.spark_analytics.kernels.work import OK
 from dep2p.spark_analytics.metrics.analysis import Analysis
@@ -21,6 +21,7 @@ _ERRORS: Final = {
     **dict.fromkeys(("timeout", "timed_out"), "a timeout"),
     **dict.fromkeys(("handler_failed", "requeued"), "an error of the handler"),
     "rate_limited": "an exceeded rate limit",
+    "expired": "an expiry before any worker began",
     "no_handler": "a missing handler",
     "unserved": "no member that takes it",
     "PeerNotFoundError": "no connection",
@@ -29,7 +30,7 @@ _ERRORS: Final = {
 
 def of_work(found: Analysis, on_slow_links: set[str]) -> list[Finding]:
     """Judge each member and name. A caller cannot tell the time of the work from that on a slow link."""
-    rows, traced = found.tables["work"], found.tables["runs"]["node"]
+    rows, traced = found.tables["work"], found.selected_nodes or found.tables["runs"]["node"]
     if not len(rows):  # pandas takes its time even over empty tables
         return []
     is_job, is_out = rows["kind"] == "job", rows["side"] == "out"
@@ -109,6 +110,7 @@ def _failing_finding(found: Analysis, end: str, subject: str, rows: pd.DataFrame
     text += " ".join(words for each, words in parts.items() if each != end and words)
     if end != "node" and kind != "job":
         text += f", {callers.max():,} of them from {found.label(callers.idxmax())}"
+    text += f"; {one.earlier:,} more failed from {clock_time(one.earlier_t)} on" if one.earlier else ""
     is_broken = one.is_current and one.failed > one.came * (0.9 if kind == "job" else 0.5)  # a job may ask to wait
     word = "failing-requests" if kind in _CALLS else "failing-worker"
     if kind == "job" and (end == "name" or is_broken):

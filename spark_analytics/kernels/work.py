@@ -21,7 +21,7 @@ _FLOOR_US = 1_000
 _OWN = "$dep2p/"
 _FILES = "dep2p.file"
 """The stream of `send_file`, unless its caller gives a name."""
-_JOB_ENDS = ("finished", "requeued", "timed_out", "rejected")
+_JOB_ENDS = ("finished", "requeued", "timed_out", "rejected", "expired")
 
 
 def of_calls(requests: pa.Table, streams: pa.Table, notifies: pa.Table, scope: PassScope) -> list[pa.Table]:
@@ -55,7 +55,7 @@ def _of_calls(kind: str, rows: pa.Table, scope: PassScope) -> pa.Table:
 
 
 def of_jobs(queued: pa.Table, scope: PassScope) -> pa.Table:
-    """Return each attempt at a job. ``is_exact`` is false for times that include the wait among prefetched jobs."""
+    """Return each attempt at a job, and each expiry. ``is_exact`` is false for times that include a prefetch."""
     rows = where(queued, among(queued, "state", _JOB_ENDS))
     rows = with_columns(
         rows,

@@ -50,10 +50,19 @@ class FailingStretch(NamedTuple):
     failed: int
     came: int
     is_current: bool
+    earlier: int = 0
+    """The failures of the stretches before it, of which the first began at ``earlier_t``."""
+    earlier_t: int = 0
 
 
 def failing_stretch(rows: pd.DataFrame, end_t: int) -> FailingStretch | None:
     """Return the newest stretch of a series that needs a look. ``end_t``: the end of the report."""
+    if not (found := [*_failing_stretches(rows, end_t)]):
+        return None
+    return found[0]._replace(earlier=sum(each.failed for each in found[1:]), earlier_t=found[-1].first_t)
+
+
+def _failing_stretches(rows: pd.DataFrame, end_t: int) -> Iterator[FailingStretch]:
     ok, bad = (rows[mask].groupby(_STEP).agg(_SPAN) for mask in (rows["outcome"] == OK, rows["outcome"] != OK))
     # A step tells only its first and last success, so the others count as evenly spread between these.
     done = ok["calls"].to_numpy().cumsum()
@@ -82,8 +91,7 @@ def failing_stretch(rows: pd.DataFrame, end_t: int) -> FailingStretch | None:
         else:
             is_many = count >= _PAST_FAILURES_MIN and (is_chronic or until - since >= _BLIP_US)
         if is_many and share > _FAILED_SHARE_MIN and (is_chronic or evidence >= _EVIDENCE_MIN):
-            return FailingStretch(int(since), int(until), count, came, bool(is_current))
-    return None
+            yield FailingStretch(int(since), int(until), count, came, bool(is_current))
 
 
 class SlowStretch(NamedTuple):

@@ -7,10 +7,11 @@ from random import Random
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from dep2p import Dep2pError, ServiceNotFoundError
 from dep2p.protocols.messaging.file_transfer import PROTOCOL_NAME, FileReceiver, FileVerdict, FileVerdictCode
-from dep2p.spark_analytics.api import analyze
+from dep2p.spark_analytics.api import TraceSelection, analyze
 from dep2p.spark_analytics.compare import FailRule, failures
 from dep2p.spark_analytics.engines.local import LocalEngine
 from dep2p.spark_analytics.job import ReportOptions, report_of
@@ -383,3 +384,28 @@ def test_probes_that_time_out_still_show_a_link_that_has_become_slow(tmp_path):
         await trio.sleep(250)
 
     assert warnings_of(traced_members.report_of(tmp_path, scenario)[1]) == [("slow-link", "north")]
+
+
+def test_a_second_outage_does_not_hide_the_first(tmp_path):
+    def outcome(at_s):
+        return "timeout" if 600 <= at_s < 780 or at_s >= 1_740 else "ok"
+
+    (found,) = report_on(tmp_path, asked("bob", "price", range(1_800), outcome)).findings
+    assert found.is_current and found.evidence["failed"] == 60 and "180 more failed" in found.text
+
+
+def test_a_report_about_a_failing_server_alone_names_it(tmp_path):
+    calls = asked("bob", "price", range(600), failing(300))
+    served = [replace(each, node="bob", peer="ann", side="in") for each in calls]
+    report_on(tmp_path, [*calls, *served])
+    assert alarms(analyze(tmp_path, selection=TraceSelection(nodes=("bob",)))) == {("failing-requests", "bob", True)}
+
+
+def test_jobs_that_expire_unseen_are_named(tmp_path):
+    def job(at_s):
+        state, peer = ("expired", None) if 300 <= at_s < 600 else ("finished", "bob")
+        return event(schema.QueueEvent, "ann", at_s, "farm", "alerts", state, b"%d" % at_s, "pager", peer=peer)
+
+    assert alarms(report_on(tmp_path, [job(at_s) for at_s in range(0, 1_200, 5)])) == {
+        ("redelivery", "alerts/pager", False)
+    }
