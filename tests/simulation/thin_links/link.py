@@ -46,6 +46,9 @@ class ThinPipe:
         take(memoryview(self.inbox.popleft()))
         return True
 
+    def receiver(self, take, _wants_more):
+        return partial(self.receive, take)
+
     async def close(self): ...
     def arrived_bytes(self):
         return self.arrived
