@@ -121,5 +121,5 @@ def test_two_installed_nodes_run_the_readme_and_spark_reports_on_them(tmp_path_f
     installed.output(*ann.program, "trace", "analyze", "traces", "--out", "report", "--engine", "spark")
     summary = json.loads(Path("report/summary.json").read_text())
     assert summary["nodes"] == 2
-    assert [(each["topic"], each["deliveries"]) for each in summary["topics"]] == [("chat", 1)]
+    assert [(each["topic"], each["deliveries"]) for each in summary["topics"]] == [("chat", 1), ("prices.tea", 0)]
     assert "Made with Spark" in Path("report/report.html").read_text()
