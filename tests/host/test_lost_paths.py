@@ -137,7 +137,8 @@ async def test_events_and_traces_keep_the_short_reason(autojump_clock, laptop):
                 await lose(wires, ann, laptop, "silence")
                 await trio.sleep(60)
         assert {each.reason for each in events if isinstance(each, PeerDisconnected)} == {"liveness"}
-        ended = SimpleNamespace(error=raised.value.exceptions[0], bytes_in=0, bytes_out=0)
+        error = raised.value.exceptions[0]
+        ended = SimpleNamespace(error=error, bytes_in=0, bytes_out=0, _was_reset_here=False, _last_item=None)
         trace_stream(SimpleNamespace(put=traced.append, node="", t_us=int), bob.peer_id, "render", "open", ended, 1.0)
         assert traced[0].reason == "liveness"
 
