@@ -43,12 +43,11 @@ _TAKES_OBJECTS: Final = (
     "publish_batch",
     "send_encoded",
 )
+_TAKES_A_CALL: Final = ("request_once", "begin_request", "request_each", "try_stream")
+"""The node makes the ``MessageCall`` of these from the arguments of the methods that programs call."""
 _OWNERS: Final[dict[str, tuple[type[Any], tuple[str, ...]]]] = {
     "node": (Node, ()),
-    "messaging": (
-        Messaging,
-        ("on_request", "on_notify", "on_stream", "request_once", "begin_request", "can_begin", "report_waiting"),
-    ),
+    "messaging": (Messaging, ("on_request", "on_notify", "on_stream", "can_begin", "report_waiting", *_TAKES_A_CALL)),
     "queues": (NodeQueues, (*_INNER, *_TAKES_OBJECTS)),
     "remote": (RemoteQueues, (*_INNER, *_TAKES_OBJECTS)),
     "handle": (QueueHandle, _TAKES_OBJECTS),
